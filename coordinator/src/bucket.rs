@@ -217,17 +217,22 @@ pub(crate) async fn pin_for_backup(
         bucket.pin(&names, scheduled_wall_ms).await?;
         Ok::<_, BucketError>(&bucket.settings)
     };
-    let cause = match pin.await {
-        Ok(settings) => format!(
-            "{KEPT_IN_BUCKET_CAUSE_PREFIX}{}, which keeps it for this backup for up to {} days",
-            settings.url, settings.backup_days
-        ),
-        Err(error) => format!(
-            "their data is in the bucket, and is not protected from deletion for this backup: \
-             {error}"
-        ),
-    };
-    plan.summary.omitted.add(DataKind::Other, &cause, jobs);
+    match pin.await {
+        Ok(settings) => {
+            let cause = format!(
+                "{KEPT_IN_BUCKET_CAUSE_PREFIX}{}, which keeps it for this backup for up to {} days",
+                settings.url, settings.backup_days
+            );
+            plan.summary.omitted.add(DataKind::KeptInBucket, &cause, jobs);
+        }
+        Err(error) => {
+            let cause = format!(
+                "their data is in the bucket, and is not protected from deletion for this backup: \
+                 {error}"
+            );
+            plan.summary.omitted.add(DataKind::Other, &cause, jobs);
+        }
+    }
 }
 
 /// Updates the evidence for [`restore_alarm`]. After an error, the last result stays.

@@ -180,7 +180,7 @@ impl<'a> NodeCall<'a> {
         let cause = match timeout(NODE_TIMEOUT, self.response.next()).await {
             Ok(Ok(Some(Reply::BackupFiles(list)))) => return Ok(list),
             Ok(Ok(Some(Reply::Error(error)))) => agent_error_message(&error),
-            Ok(Ok(_) | Err(_)) => "its agent has disconnected, or is older than 0.21.0".into(),
+            Ok(Ok(_) | Err(_)) => "its agent has disconnected".into(),
             Err(_) => "its agent does not respond".into(),
         };
         Err(format!("node {}: {cause}", self.node_name))

@@ -23,7 +23,7 @@ use std::io;
 use std::sync::Arc;
 use yard_common::id::{AllocationId, MemberId};
 use yard_coordinator_files::backup::{
-    BackupSummary, DataKind, FORMAT_CURRENT, FetchError, FetchedChunk, ItemKey, PlannedItem,
+    BackupSummary, DataKind, FetchError, FetchedChunk, ItemKey, PlannedItem,
 };
 use yard_core::state::State;
 
@@ -59,7 +59,6 @@ pub(crate) async fn plan_backup(
     // Put this coordinator first.
     coordinator_ids.sort_by_key(|id| *id != coordinator.id);
     let mut plan = BackupPlan {
-        format: FORMAT_CURRENT,
         allows_incomplete: scope.allows_incomplete,
         unreachable_coordinators,
         ..BackupPlan::default()

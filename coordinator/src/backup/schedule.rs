@@ -1,7 +1,6 @@
 //! The backup schedule: a file next to `coordinator.toml`.
 //!
-//! It is a separate file, because an earlier version would refuse these keys in `coordinator.toml`
-//! after a rollback. The leader reads it every second, so a change needs no restart.
+//! The leader reads it every second, so a change needs no restart.
 
 use super::PublicKey;
 use crate::limits::BACKUP_NODES_MAX;

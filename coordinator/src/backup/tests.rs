@@ -3,9 +3,7 @@ use crate::storage::Position;
 use futures_util::FutureExt;
 use std::path::{Path, PathBuf};
 use yard_common::id::{ClusterId, FeatureLevel, Incarnation, LeaderId, LogIndex, MemberId};
-use yard_coordinator_files::backup::{
-    FORMAT_CURRENT, FORMAT_WITH_SEALING_KEYS, FORMAT_WITHOUT_CODE, MAGIC,
-};
+use yard_coordinator_files::backup::{FORMAT_CURRENT, MAGIC};
 use yard_core::state::State;
 use yard_runtime::identity::Authority;
 use yard_runtime::passphrase::KdfParams;
@@ -43,11 +41,10 @@ fn state_with_settings(setting_count: usize) -> State {
 }
 
 fn encode_backup(header: &BackupHeader, state: &State) -> Vec<u8> {
-    encode_backup_in_format(FORMAT_CURRENT, header, state, None)
+    encode_backup_with_keys(header, state, None)
 }
 
-fn encode_backup_in_format(
-    format: u8,
+fn encode_backup_with_keys(
     header: &BackupHeader,
     state: &State,
     encrypted_keys: Option<&EncryptedSealingKeys>,
@@ -58,7 +55,7 @@ fn encode_backup_in_format(
         authority,
         encrypted_sealing_keys: encrypted_keys,
         state,
-        plan: BackupPlan { format, ..BackupPlan::default() },
+        plan: BackupPlan::default(),
     };
     let mut bytes = Vec::new();
     let mut sink = |chunk: Vec<u8>| {
@@ -131,13 +128,8 @@ fn sealing_keys_are_readable_only_with_the_passphrase() {
     let keys_text: String = keys.iter().map(|key| format!("{}\n", *key.to_text())).collect();
     let encrypted_keys =
         EncryptedSealingKeys::encrypt(&passphrase_key, &kdf_params, cluster_id(), &keys_text);
-    let bytes = encode_backup_in_format(
-        FORMAT_WITH_SEALING_KEYS,
-        &sample_header(),
-        &state_with_settings(1),
-        Some(&encrypted_keys),
-    );
-    assert_eq!(bytes[MAGIC.len()], FORMAT_WITH_SEALING_KEYS);
+    let bytes =
+        encode_backup_with_keys(&sample_header(), &state_with_settings(1), Some(&encrypted_keys));
     let plaintext_key = keys[0].to_text();
     assert!(!bytes.windows(16).any(|window| window == &plaintext_key.as_bytes()[..16]));
     let contents = open_from_file(&bytes).unwrap();
@@ -166,22 +158,17 @@ fn truncation_at_any_offset_is_detected() {
 #[test]
 fn corruption_of_any_byte_is_detected() {
     let mut damaged_parts = std::collections::BTreeSet::new();
-    // `FORMAT_WITHOUT_CODE` is the oldest format, without code or sealing keys.
-    for format in [FORMAT_WITHOUT_CODE, FORMAT_CURRENT] {
-        let bytes =
-            encode_backup_in_format(format, &sample_header(), &state_with_settings(0), None);
-        for (offset, bit_mask) in (0..bytes.len()).flat_map(|offset| [(offset, 1), (offset, 0x80)])
-        {
-            let mut damaged = bytes.clone();
-            damaged[offset] ^= bit_mask;
-            match verify_checksums(&damaged) {
-                Err(BackupError::Damaged { part } | BackupError::Truncated { part }) => {
-                    damaged_parts.insert(part);
-                }
-                Err(BackupError::NotABackup) => assert!(offset < MAGIC.len()),
-                Err(BackupError::UnsupportedFormat { .. }) => assert_eq!(offset, MAGIC.len()),
-                other => panic!("format {format}, byte {offset}: {other:?}"),
+    let bytes = encode_backup(&sample_header(), &state_with_settings(0));
+    for (offset, bit_mask) in (0..bytes.len()).flat_map(|offset| [(offset, 1), (offset, 0x80)]) {
+        let mut damaged = bytes.clone();
+        damaged[offset] ^= bit_mask;
+        match verify_checksums(&damaged) {
+            Err(BackupError::Damaged { part } | BackupError::Truncated { part }) => {
+                damaged_parts.insert(part);
             }
+            Err(BackupError::NotABackup) => assert!(offset < MAGIC.len()),
+            Err(BackupError::UnsupportedFormat { .. }) => assert_eq!(offset, MAGIC.len()),
+            other => panic!("byte {offset}: {other:?}"),
         }
     }
     // "the head" is the backup's header, and "the keys" are the CA keys.

@@ -2,7 +2,7 @@
 //! which this crate treats as opaque bytes.
 //!
 //! A backup file is a sequence of *parts*, and a page is a byte string in a part of the kind
-//! `History`. Clients of version 0.5.0 skip such a part, so they can still save and verify backups.
+//! `History`.
 
 /// An iterator over the pages of the history database.
 pub type DatabasePages = Box<dyn Iterator<Item = DatabasePage> + Send + Sync>;

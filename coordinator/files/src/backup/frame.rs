@@ -12,11 +12,9 @@ use zeroize::Zeroizing;
 /// The first bytes of every backup.
 pub const MAGIC: [u8; 7] = *b"YARDBAK";
 /// The oldest format, which contains neither job code nor sealing keys.
-pub const FORMAT_WITHOUT_CODE: u8 = 1;
-/// The format that adds job code.
-pub const FORMAT_WITH_CODE_ONLY: u8 = 2;
-/// The format that adds sealing keys.
-pub const FORMAT_WITH_SEALING_KEYS: u8 = 3;
+pub(super) const FORMAT_WITHOUT_CODE: u8 = 1;
+/// The format that adds sealing keys to the job code of format 2.
+pub(super) const FORMAT_WITH_SEALING_KEYS: u8 = 3;
 /// The current format, which adds marks, a summary, output copies, logs, the attempt history and
 /// the history database.
 pub const FORMAT_CURRENT: u8 = 4;
@@ -118,7 +116,6 @@ fn chained_crc(previous_crc: u32, kind: u8, len: u32, body: &[u8]) -> u32 {
 /// `Write` implementation, which splits it into `State` parts.
 pub(super) struct Writer<'a> {
     sink: &'a mut dyn FnMut(Vec<u8>) -> io::Result<()>,
-    format: u8,
     offset: u64,
     file_hasher: Sha256,
     previous_crc: u32,
@@ -133,21 +130,13 @@ impl<'a> Writer<'a> {
     /// # Errors
     /// Returns the sink's errors, as all writing methods do.
     pub(super) fn new(
-        format: u8,
         sink: &'a mut dyn FnMut(Vec<u8>) -> io::Result<()>,
     ) -> io::Result<Writer<'a>> {
         let file_hasher = Sha256::default();
         let state_buffer = Vec::new();
-        let mut writer = Writer {
-            sink,
-            format,
-            offset: 0,
-            file_hasher,
-            previous_crc: 0,
-            state_bytes: 0,
-            state_buffer,
-        };
-        writer.write_bytes([&MAGIC[..], &[format]].concat())?;
+        let mut writer =
+            Writer { sink, offset: 0, file_hasher, previous_crc: 0, state_bytes: 0, state_buffer };
+        writer.write_bytes([&MAGIC[..], &[FORMAT_CURRENT]].concat())?;
         Ok(writer)
     }
 
@@ -157,17 +146,14 @@ impl<'a> Writer<'a> {
         self.write_part_without_flush(kind, body)
     }
 
-    /// Encodes `value` as one part, preceded by a mark if the format has marks. Each item begins
-    /// with such a part.
+    /// Encodes `value` as one part, preceded by a mark. Each item begins with such a part.
     pub(super) fn write_marked_part(
         &mut self,
         kind: PartKind,
         value: &impl Encode<()>,
     ) -> io::Result<()> {
         self.flush_state()?;
-        if self.format >= FIRST_FORMAT_WITH_MARKS {
-            self.write_part_without_flush(PartKind::Mark, &self.offset.to_le_bytes())?;
-        }
+        self.write_part_without_flush(PartKind::Mark, &self.offset.to_le_bytes())?;
         self.write_part_without_flush(kind, &minicbor::to_vec(value).map_err(io::Error::other)?)
     }
 

@@ -1,12 +1,12 @@
-//! The items of a backup (code bundles, copies and log replicas), and the summary that lists them.
+//! The items of a backup (code bundles, copies and log replicas).
 //! A *copy* holds an output, a part of a checkpoint, batch scoring data, or evacuated logs.
 
-use super::losses::{DataKind, Losses};
+use super::losses::DataKind;
 use crate::bundles::{CopyLabel, EvacuationMetadata};
 use crate::log_replicas::StreamEnd;
 use minicbor::bytes::ByteVec;
 use minicbor::{Decode, Encode};
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::VecDeque;
 use yard_common::id::{JobId, PrincipalId};
 use yard_runtime::archive::{ContentHasher, ContentId};
 use yard_runtime::digest::Hash;
@@ -47,39 +47,6 @@ impl ItemKey {
             ItemKey::Log(job, _) => Some(*job),
         }
     }
-}
-
-/// A backup's own list of its contents, written at its end. A reader compares the list with the
-/// items that it finds.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
-pub struct BackupSummary {
-    /// The items that were written completely.
-    #[n(0)]
-    pub items: BTreeSet<ItemKey>,
-    /// The number of pages of the attempt history.
-    #[n(1)]
-    pub attempt_page_count: u32,
-    /// Whether code was left out on request.
-    #[n(2)]
-    pub omits_code: bool,
-    /// Data that should be in the backup, but could not be read.
-    #[n(3)]
-    pub unreadable: Losses,
-    /// Data that was left out on request, or that the coordinators were free to evict.
-    #[n(4)]
-    pub omitted: Losses,
-    /// The keys of the items in `unreadable`, as far as they are known.
-    #[n(5)]
-    pub unreadable_items: BTreeSet<ItemKey>,
-    /// Whether the backup may lack some copies, because a coordinator ran a version that cannot
-    /// list all its copies.
-    #[n(6)]
-    #[cbor(default)]
-    pub has_incomplete_inventory: bool,
-    /// The number of pages of the history database.
-    #[n(7)]
-    #[cbor(default)]
-    pub database_page_count: u32,
 }
 
 /// The header of a code bundle or a copy. The data of its files follows it in the backup.

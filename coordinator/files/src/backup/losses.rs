@@ -1,6 +1,6 @@
 //! Data that a backup or a restore lacks, with the jobs that are affected.
 
-use minicbor::{Decode, Decoder, Encode, Encoder, decode, encode};
+use minicbor::{Decode, Encode};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use yard_common::id::JobId;
@@ -27,9 +27,12 @@ pub enum DataKind {
     /// Any other data: files that cannot be identified, and records of the history database.
     #[n(5)]
     Other,
-    /// The parts of managed checkpoints. A backup stores their losses as [`DataKind::Other`].
+    /// The parts of managed checkpoints.
     #[n(6)]
     Checkpoints,
+    /// Copies that are absent only from the file, because the bucket keeps them for the backup.
+    #[n(7)]
+    KeptInBucket,
 }
 
 impl DataKind {
@@ -43,7 +46,7 @@ impl DataKind {
             DataKind::Logs => "logs",
             DataKind::AttemptHistory => "attempt_history",
             DataKind::SealingKeys => "secret_keys",
-            DataKind::Other => "unknown",
+            DataKind::Other | DataKind::KeptInBucket => "unknown",
             DataKind::Checkpoints => "checkpoints",
         }
     }
@@ -56,25 +59,28 @@ impl DataKind {
             DataKind::Logs => "log copies",
             DataKind::AttemptHistory => "attempt history",
             DataKind::SealingKeys => "encryption keys of secrets",
-            DataKind::Other => "stored files",
+            DataKind::Other | DataKind::KeptInBucket => "stored files",
             DataKind::Checkpoints => "checkpoints",
         }
     }
 }
 
 /// Losses, grouped by their kind and cause.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Losses(JobsByKindAndCause);
+#[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
+#[cbor(transparent)]
+pub struct Losses(#[n(0)] BTreeMap<(DataKind, String), BTreeSet<JobId>>);
 
-type JobsByKindAndCause = BTreeMap<(DataKind, String), BTreeSet<JobId>>;
+/// Losses as versions up to 0.26.0 store and read them. Those versions cannot decode the kinds
+/// after [`DataKind::Other`], and mark them by the beginning of the cause instead.
+#[derive(Encode, Decode)]
+#[cbor(transparent)]
+pub(super) struct PrefixedLosses(#[n(0)] Losses);
 
-/// A backup stores lost checkpoints as [`DataKind::Other`], with this prefix before the cause.
-/// Earlier versions cannot decode [`DataKind::Checkpoints`], and would treat the backup's summary
-/// of its contents and losses as damaged.
+/// Marks [`DataKind::Checkpoints`] in [`PrefixedLosses`], and is not part of the cause.
 const CHECKPOINT_CAUSE_PREFIX: &str = "checkpoints: ";
 
-/// The beginning of the cause with which a backup lists the data that the bucket keeps for it.
-/// Stored backups contain this text, so it must not change.
+/// The beginning of each cause of [`DataKind::KeptInBucket`]. Versions up to 0.26.0 recognize the
+/// kind by this text, so it must not change.
 pub const KEPT_IN_BUCKET_CAUSE_PREFIX: &str = "their data is in the bucket ";
 
 /// One group of losses. Displays as `code of jobs 3-5, 9: CAUSE`.
@@ -88,35 +94,39 @@ pub struct Loss<'a> {
     pub jobs: &'a BTreeSet<JobId>,
 }
 
-impl<C> Encode<C> for Losses {
-    fn encode<W: encode::Write>(
-        &self,
-        encoder: &mut Encoder<W>,
-        context: &mut C,
-    ) -> Result<(), encode::Error<W::Error>> {
-        let mut stored = Losses::default();
-        for Loss { kind, cause, jobs } in self.iter() {
-            let jobs = jobs.iter().copied();
-            if kind == DataKind::Checkpoints {
-                stored.add(DataKind::Other, &format!("{CHECKPOINT_CAUSE_PREFIX}{cause}"), jobs);
-            } else {
-                stored.add(kind, cause, jobs);
-            }
+impl From<&Losses> for PrefixedLosses {
+    fn from(losses: &Losses) -> PrefixedLosses {
+        let mut prefixed = Losses::default();
+        for Loss { kind, cause, jobs } in losses.iter() {
+            let (kind, prefix) = match kind {
+                DataKind::Checkpoints => (DataKind::Other, CHECKPOINT_CAUSE_PREFIX),
+                DataKind::KeptInBucket => (DataKind::Other, ""),
+                DataKind::Code
+                | DataKind::Outputs
+                | DataKind::Logs
+                | DataKind::AttemptHistory
+                | DataKind::SealingKeys
+                | DataKind::Other => (kind, ""),
+            };
+            prefixed.add(kind, &format!("{prefix}{cause}"), jobs.iter().copied());
         }
-        stored.0.encode(encoder, context)
+        PrefixedLosses(prefixed)
     }
 }
 
-impl<'b, C> Decode<'b, C> for Losses {
-    fn decode(decoder: &mut Decoder<'b>, context: &mut C) -> Result<Losses, decode::Error> {
+impl From<PrefixedLosses> for Losses {
+    fn from(PrefixedLosses(prefixed): PrefixedLosses) -> Losses {
         let mut losses = Losses::default();
-        for ((kind, cause), jobs) in JobsByKindAndCause::decode(decoder, context)? {
-            match cause.strip_prefix(CHECKPOINT_CAUSE_PREFIX) {
-                Some(cause) => losses.add(DataKind::Checkpoints, cause, jobs),
-                None => losses.add(kind, &cause, jobs),
+        for ((kind, cause), jobs) in prefixed.0 {
+            if let Some(cause) = cause.strip_prefix(CHECKPOINT_CAUSE_PREFIX) {
+                losses.add(DataKind::Checkpoints, cause, jobs);
+            } else if cause.starts_with(KEPT_IN_BUCKET_CAUSE_PREFIX) {
+                losses.add(DataKind::KeptInBucket, &cause, jobs);
+            } else {
+                losses.add(kind, &cause, jobs);
             }
         }
-        Ok(losses)
+        losses
     }
 }
 
@@ -158,7 +168,7 @@ impl Loss<'_> {
     /// Whether the data is absent only from the file, because the bucket keeps it for the backup.
     #[must_use]
     pub fn is_kept_in_bucket(&self) -> bool {
-        self.cause.starts_with(KEPT_IN_BUCKET_CAUSE_PREFIX)
+        self.kind == DataKind::KeptInBucket
     }
 }
 

@@ -13,8 +13,8 @@
 //! ```
 //!
 //! This is format 4. A *mark* is a point at which a reader can resume after damage. The *attempt
-//! history* records where attempts ran and how they ended. Formats 1 to 3 have no marks and no
-//! summary, and code is their only kind of item.
+//! history* records where attempts ran and how they ended. Formats 1 to 3 are only read. They
+//! have no marks and no summary, and code is their only kind of item.
 //!
 //! **Invariants.** A truncated file is never mistaken for a complete one. An item counts as present
 //! in the backup only after both the writer and the reader have verified all of its hashes. In
@@ -35,6 +35,7 @@ mod receive;
 mod report;
 pub(crate) mod retention;
 mod send;
+mod summary;
 #[cfg(test)]
 mod tests;
 mod write;
@@ -44,11 +45,9 @@ pub use directory::ScannedDirectory;
 pub use encryption::{BackupBytes, Encryption, INNER_PASSPHRASE, PublicKey, decrypt_if_needed};
 pub use extract::ExtractionReport;
 pub(crate) use extract::relative_path_of;
-pub use frame::{
-    FORMAT_CURRENT, FORMAT_WITH_CODE_ONLY, FORMAT_WITH_SEALING_KEYS, FORMAT_WITHOUT_CODE, MAGIC,
-};
+pub use frame::{FORMAT_CURRENT, MAGIC};
 pub use header::{BackupError, BackupHeader, EncryptedSealingKeys};
-pub use item::{BackupSummary, ItemKey};
+pub use item::ItemKey;
 pub use losses::{DataKind, KEPT_IN_BUCKET_CAUSE_PREFIX, Loss, Losses, format_job_list};
 pub use read::{
     ItemReader, RestoreContents, RestoreSource, open, submitted_secret_key_ids,
@@ -58,4 +57,5 @@ pub use receive::{ItemOutcomes, ItemReceiver, Stores};
 pub use report::{JobsUsingCode, Report, SourceReadResult, code_bundles_by_priority};
 pub use retention::{StoredBackup, obsolete_backups, scheduled_file_name, scheduled_file_time};
 pub use send::{FetchError, FetchFn, FetchedChunk, PlannedItem};
+pub use summary::BackupSummary;
 pub use write::{Backup, BackupPlan};

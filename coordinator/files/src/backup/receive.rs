@@ -3,7 +3,8 @@
 
 use super::database::{self, DatabasePage, DatabaseSink};
 use super::frame::PartKind;
-use super::item::{BackedUpLogReplica, BackupSummary, BundleHeader, ContentVerifier, ItemKey};
+use super::item::{BackedUpLogReplica, BundleHeader, ContentVerifier, ItemKey};
+use super::summary::BackupSummary;
 use crate::bundles::{BundleError, BundleStore, CopyLabel, Upload};
 use crate::limits::BACKUP_MANIFEST_BYTES_MAX;
 use crate::log_replicas::{LogReplicas, Replica, ReplicaPiece, StreamId};

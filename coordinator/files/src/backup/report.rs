@@ -2,9 +2,10 @@
 //! those that the state needs.
 
 use super::frame::{FORMAT_CURRENT, FORMAT_WITH_SEALING_KEYS, FORMAT_WITHOUT_CODE};
-use super::item::{BackupSummary, ItemKey};
+use super::item::ItemKey;
 use super::losses::{DataKind, Losses};
 use super::receive::ItemOutcomes;
+use super::summary::BackupSummary;
 use crate::attempts::AttemptHistory;
 use crate::bundles::TreeId;
 use std::collections::{BTreeMap, BTreeSet};
@@ -123,8 +124,7 @@ impl Report {
             && state.is_none_or(|state| state.jobs.iter().any(|(_, job)| has_run(job)))
         {
             let cause = format!(
-                "backup format {format} has no outputs, logs or attempt history. Upgrade the \
-                 coordinators and the client that saves backups"
+                "backup format {format} has no outputs, logs or attempt history. Save a new backup"
             );
             report.omitted.add(DataKind::Other, &cause, []);
             report.is_limited_by_version = true;

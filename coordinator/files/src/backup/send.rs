@@ -6,8 +6,9 @@
 //! unrelated to the parts of a checkpoint.
 
 use super::frame::{PartKind, Writer};
-use super::item::{BackedUpLogReplica, BackupSummary, BundleHeader, ContentVerifier, ItemKey};
+use super::item::{BackedUpLogReplica, BundleHeader, ContentVerifier, ItemKey};
 use super::losses::DataKind;
+use super::summary::BackupSummary;
 use crate::bundles::EvacuationMetadata;
 use crate::limits::{
     BACKUP_MANIFEST_BYTES_MAX, BUNDLE_READ_BYTES_MAX, LOG_REPLICA_HEAD_BYTES,

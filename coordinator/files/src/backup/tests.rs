@@ -1,4 +1,6 @@
-use super::frame::{PartKind, ReadOutcome, Reader, Writer};
+mod old_formats;
+
+use super::frame::{FORMAT_WITH_SEALING_KEYS, PartKind, ReadOutcome, Reader, Writer};
 use super::send::ItemWriter;
 use super::*;
 use crate::bundles::{self, BundleStore, CopyLabel, EvacuationMetadata};
@@ -96,8 +98,8 @@ impl FakeCluster {
         stream[offset] ^= 1;
     }
 
-    /// Writes a backup of the first `item_count` items, and returns the file and its summary.
-    fn write_backup(&self, format: u8, item_count: usize) -> (Vec<u8>, BackupSummary) {
+    /// Writes a backup of the items, and returns the file and its summary.
+    fn write_backup(&self) -> (Vec<u8>, BackupSummary) {
         let mut fetch = |key: &ItemKey, coordinator, offset: u64| {
             let stream = self.streams.get(&(key.clone(), coordinator)).ok_or(FetchError::Absent)?;
             let rest = &stream[offset as usize..];
@@ -112,9 +114,9 @@ impl FakeCluster {
             bytes.extend(chunk);
             Ok(())
         };
-        let mut writer = Writer::new(format, &mut sink).unwrap();
+        let mut writer = Writer::new(&mut sink).unwrap();
         let mut item_writer = ItemWriter::new(&mut fetch, BackupSummary::default());
-        for (job, key) in (0..).zip(&self.keys[..item_count]) {
+        for (job, key) in (0..).zip(&self.keys) {
             let jobs = vec![JobId(job)];
             let sources = COORDINATORS.into();
             let key = key.clone();
@@ -124,9 +126,7 @@ impl FakeCluster {
             item_writer.write_item(&mut writer, &item).unwrap();
         }
         let summary = item_writer.summary;
-        if format == FORMAT_CURRENT {
-            writer.write_marked_part(PartKind::Summary, &summary).unwrap();
-        }
+        writer.write_marked_part(PartKind::Summary, &summary).unwrap();
         writer.finish().unwrap();
         (bytes, summary)
     }
@@ -186,7 +186,7 @@ fn count_occurrences(bytes: &[u8], text: &str) -> usize {
 #[tokio::test]
 async fn damaged_copy_is_read_from_another_coordinator() {
     let mut cluster = FakeCluster::new();
-    let (bytes, _) = cluster.write_backup(FORMAT_CURRENT, ITEM_COUNT);
+    let (bytes, _) = cluster.write_backup();
     assert_eq!(
         count_occurrences(&bytes, &"shared".repeat(100)),
         1,
@@ -195,18 +195,11 @@ async fn damaged_copy_is_read_from_another_coordinator() {
     cluster.damage_copy(0, COORDINATORS[0]);
     cluster.damage_copy(2, COORDINATORS[0]);
     cluster.streams.remove(&(cluster.keys[1].clone(), COORDINATORS[0]));
-    // Formats before the current one have only code, and no damaged copy was ever started in them.
-    let code_item_count = 2;
-    for (cluster, format, item_count) in [
-        (&cluster, FORMAT_CURRENT, ITEM_COUNT),
-        (&FakeCluster::new(), FORMAT_WITH_CODE_ONLY, code_item_count),
-    ] {
-        let (bytes, summary) = cluster.write_backup(format, item_count);
-        assert!(summary.unreadable.is_empty() && summary.omitted.is_empty(), "{summary:?}");
-        let (outcomes, is_damaged) = read_backup(&bytes, ItemReceiver::default()).await;
-        assert_eq!(outcomes.intact_items, cluster.keys[..item_count].iter().cloned().collect());
-        assert!(outcomes.failed_items.is_empty() && !is_damaged, "{outcomes:?}");
-    }
+    let (bytes, summary) = cluster.write_backup();
+    assert!(summary.unreadable.is_empty() && summary.omitted.is_empty(), "{summary:?}");
+    let (outcomes, is_damaged) = read_backup(&bytes, ItemReceiver::default()).await;
+    assert_eq!(outcomes.intact_items, cluster.keys.iter().cloned().collect());
+    assert!(outcomes.failed_items.is_empty() && !is_damaged, "{outcomes:?}");
 }
 
 #[tokio::test]
@@ -214,7 +207,7 @@ async fn item_without_an_intact_copy_is_reported_with_its_jobs() {
     let mut cluster = FakeCluster::new();
     COORDINATORS.into_iter().for_each(|coordinator| cluster.damage_copy(0, coordinator));
     cluster.streams.retain(|(key, _), _| matches!(key, ItemKey::Code(..)));
-    let (bytes, summary) = cluster.write_backup(FORMAT_CURRENT, ITEM_COUNT);
+    let (bytes, summary) = cluster.write_backup();
     let expected_missing = [
         "code of job 0: damaged on coordinator 1, damaged on coordinator 2",
         "output copies of job 2: no reachable coordinator has an intact copy",
@@ -246,7 +239,7 @@ async fn item_without_an_intact_copy_is_reported_with_its_jobs() {
 #[tokio::test]
 async fn damaged_byte_loses_at_most_one_item_and_the_items_that_share_its_files() {
     let cluster = FakeCluster::new();
-    let (bytes, summary) = cluster.write_backup(FORMAT_CURRENT, ITEM_COUNT);
+    let (bytes, summary) = cluster.write_backup();
     let mut lost_item_sets = BTreeSet::new();
     for offset in (MAGIC.len() + 1..bytes.len()).step_by(3) {
         let mut damaged_bytes = bytes.clone();
@@ -271,7 +264,7 @@ async fn directory_is_restored_and_extracted_despite_damaged_files() {
     let cluster = FakeCluster::new();
     let old_dir = root.path().join("old");
     let new_dir = root.path().join("new");
-    let (backup, _) = cluster.write_backup(FORMAT_CURRENT, ITEM_COUNT);
+    let (backup, _) = cluster.write_backup();
     let (outcomes, _) =
         read_backup(&backup, ItemReceiver::with_stores(open_stores(&old_dir))).await;
     assert_eq!(outcomes.intact_items.len(), ITEM_COUNT, "{outcomes:?}");
@@ -323,7 +316,7 @@ async fn log_end_survives_a_restore_from_a_file_or_a_directory() {
     let root = tempfile::tempdir().unwrap();
     let old_dir = root.path().join("old");
     let new_dir = root.path().join("new");
-    let (backup, _) = FakeCluster::new().write_backup(FORMAT_CURRENT, ITEM_COUNT);
+    let (backup, _) = FakeCluster::new().write_backup();
     read_backup(&backup, ItemReceiver::with_stores(open_stores(&old_dir))).await;
     assert_eq!(open_stores(&old_dir).logs.stream_end(log_stream(3)).await, Some(LOG_END));
     scan_data_directory(&old_dir)
@@ -349,7 +342,7 @@ fn backup_limited_by_an_older_version_is_intact_but_not_complete() {
         FORMAT_CURRENT,
         BackupSummary { has_incomplete_inventory: true, ..BackupSummary::default() },
     );
-    let older_format_report = report_for(FORMAT_WITH_CODE_ONLY, BackupSummary::default());
+    let older_format_report = report_for(FORMAT_WITH_SEALING_KEYS, BackupSummary::default());
     for report in [&incomplete_inventory_report, &older_format_report] {
         assert!(report.is_intact() && !report.is_complete());
     }

@@ -1,11 +1,11 @@
 //! Writes a backup as a stream of checksummed parts.
 
 use super::database::{self, DatabasePage, DatabasePages};
-use super::frame::{FORMAT_CURRENT, PartKind, Writer};
+use super::frame::{PartKind, Writer};
 use super::header::{BackupHeader, CaKeys, EncryptedSealingKeys};
-use super::item::BackupSummary;
 use super::losses::{DataKind, Losses};
 use super::send::{FetchFn, ItemWriter, PlannedItem};
+use super::summary::BackupSummary;
 use crate::attempts::AttemptPage;
 use minicbor::bytes::ByteVec;
 use std::collections::BTreeSet;
@@ -18,8 +18,6 @@ use zeroize::Zeroizing;
 /// A backup's options, and the data to write after the state. Each list is written in order.
 #[derive(Default)]
 pub struct BackupPlan {
-    /// The format of the file.
-    pub format: u8,
     /// Whether items that cannot be read are recorded as missing, instead of failing the backup.
     pub allows_incomplete: bool,
     /// The pages of the attempt history: where attempts ran and how they ended.
@@ -66,7 +64,7 @@ impl Backup<'_> {
         on_item_done: &dyn Fn(),
     ) -> io::Result<Result<Losses, Losses>> {
         let Backup { header, authority, encrypted_sealing_keys, state, plan } = self;
-        let mut writer = Writer::new(plan.format, sink)?;
+        let mut writer = Writer::new(sink)?;
         writer.write_part(PartKind::BackupHeader, &to_bytes(header))?;
         let trust_pem = authority.trust().to_pem();
         let ca_keys = CaKeys { certificates_pem: trust_pem, keys_pem: authority.keys_pem().into() };
@@ -119,9 +117,7 @@ impl Backup<'_> {
                 return Ok(Err(item_writer.summary.unreadable));
             }
         }
-        if plan.format >= FORMAT_CURRENT {
-            writer.write_marked_part(PartKind::Summary, &item_writer.summary)?;
-        }
+        writer.write_marked_part(PartKind::Summary, &item_writer.summary)?;
         writer.finish().map(|()| Ok(item_writer.summary.unreadable))
     }
 }
