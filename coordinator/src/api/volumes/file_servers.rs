@@ -1,6 +1,7 @@
 //! File servers, which are volumes that a node of the cluster serves. This module prepares their
 //! directories, lists their status, and refuses to remove them while jobs use them.
 
+use super::usage::mounts_volume;
 use crate::api::Api;
 use crate::api::auth::ApiCaller;
 use crate::api::shared::attempt_location::{node_display_name, unexpected_reply};
@@ -261,9 +262,9 @@ fn check_can_serve(state: &State, id: NodeId) -> Result<(), Refusal> {
         Some(MissingCapabilityReason::MissingPrerequisite(reason)) => {
             refuse(format!("cannot serve files: {reason}"))
         }
-        Some(MissingCapabilityReason::UnknownToAgent(version)) => refuse(format!(
-            "has an agent of version {version}, which cannot serve files: upgrade it"
-        )),
+        Some(MissingCapabilityReason::UnknownToAgent(_)) => {
+            refuse("has not reported whether it can serve files: start its agent".into())
+        }
     }
 }
 
@@ -279,15 +280,15 @@ fn jobs_per_file_server(state: &State, servers: &[FileServer]) -> Vec<Vec<JobId>
         };
         for (server, jobs) in servers.iter().zip(&mut jobs_per_server) {
             // A job requires the capability to reach each file server that it mounts. Two volumes
-            // may serve the same directory, and then have the same capability. So also search the
-            // job's canonical JSON for the volume's name.
+            // may serve the same directory, and then have the same capability. So also check the
+            // volume's name.
             let is_mounted_by_job = server.workspace == job.workspace
                 && server
                     .mount_spec
                     .reachability_capability
                     .as_ref()
                     .is_some_and(|capability| required_capabilities.contains(capability))
-                && job.spec.contains(&format!("\"name\":\"{}\"", server.name));
+                && mounts_volume(job, server.name);
             if is_mounted_by_job {
                 jobs.push(id);
             }

@@ -4,7 +4,7 @@
 //! the table in `api/auth/permissions.rs`.
 
 pub(super) mod file_servers;
-mod usage;
+pub(super) mod usage;
 
 use crate::api::Api;
 use crate::api::auth::ApiCaller;
@@ -18,8 +18,7 @@ use yard_common::id::{VolumeId, WorkspaceId};
 use yard_common::spec::JobSpec;
 use yard_common::spec::storage::Output;
 use yard_common::spec::volume::{Volume, VolumeKind};
-use yard_core::command::{Command, ConfigCommand, Rejection, required_level};
-use yard_core::feature::JOB_DATA;
+use yard_core::command::{Command, ConfigCommand};
 use yard_core::launch::{serving_node_and_directory, workspace_volume};
 use yard_core::state::State;
 use yard_proto::convert::page;
@@ -49,20 +48,9 @@ impl Api {
             view.state.volume_names.contains(&(workspace, request.name.as_str().into()));
         let command =
             Command::Config(ConfigCommand::AddVolume { workspace, name: request.name, definition });
-        // The state machine accepts a volume at any feature level, but below `JOB_DATA` no job
-        // could use it.
-        let required_level = required_level(&command).max(JOB_DATA);
-        let current_level = view.state.feature_level;
-        if current_level < required_level {
-            return Err(Rejection::FeatureLevelTooLow {
-                required: required_level,
-                current: current_level,
-            }
-            .into());
-        }
         // If the name is taken, the command adds no volume, so do not create a directory for it.
         if !is_name_taken {
-            self.prepare_volume(&view, &volume, &command).await?;
+            self.prepare_file_server(&view, &volume).await?;
         }
         self.write_and_acknowledge(caller, &request.request_id, command).await
     }
@@ -98,7 +86,7 @@ impl Api {
         }
         let command = Command::Config(ConfigCommand::SetVolume(id, volume.to_json()));
         if is_server_changed {
-            self.prepare_volume(&view, &volume, &command).await?;
+            self.prepare_file_server(&view, &volume).await?;
         }
         self.write_and_acknowledge(caller, &request.request_id, command).await
     }
@@ -143,21 +131,6 @@ impl Api {
         self.check_no_node_reports_mount(&view, workspace, &request.name)?;
         let command = Command::Config(ConfigCommand::RemoveVolume(id));
         self.write_and_acknowledge(caller, &request.request_id, command).await
-    }
-
-    /// If the volume is a file server, prepares its directory. Does nothing if the feature level is
-    /// too low for `command`, which will then be rejected.
-    async fn prepare_volume(
-        &self,
-        view: &View,
-        volume: &Volume,
-        command: &Command,
-    ) -> Result<(), Refusal> {
-        if required_level(command) <= view.state.feature_level {
-            self.prepare_file_server(view, volume).await
-        } else {
-            Ok(())
-        }
     }
 }
 

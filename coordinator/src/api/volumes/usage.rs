@@ -5,7 +5,24 @@ use crate::limits::VOLUME_JOBS_LISTED_MAX;
 use std::collections::BTreeSet;
 use yard_common::id::{JobId, WorkspaceId};
 use yard_core::command::PoolMount;
+use yard_core::state::Job;
 use yard_proto::v1;
+
+/// Whether a job mounts its workspace's volume called `name`. Parses only the mounts, which is much
+/// faster than validating the whole spec.
+pub(crate) fn mounts_volume(job: &Job, name: &str) -> bool {
+    #[derive(serde::Deserialize)]
+    struct SpecMounts {
+        mounts: Vec<Mount>,
+    }
+    #[derive(serde::Deserialize)]
+    struct Mount {
+        name: Option<String>,
+    }
+    serde_json::from_str(&job.spec).is_ok_and(|SpecMounts { mounts }| {
+        mounts.iter().any(|mount| mount.name.as_deref() == Some(name))
+    })
+}
 
 /// The jobs of a workspace that have an attempt with allocated resources.
 pub(super) fn running_jobs(view: &View, workspace: WorkspaceId) -> Vec<JobId> {
@@ -27,7 +44,7 @@ pub(super) fn volume_message(
 ) -> v1::Volume {
     let state = &view.state;
     let job_mounts_volume =
-        |id: &&JobId| state.jobs.get(**id).is_some_and(|job| job.mounts_volume(name));
+        |id: &&JobId| state.jobs.get(**id).is_some_and(|job| mounts_volume(job, name));
     let job_ids: Vec<u64> =
         candidate_jobs.iter().filter(job_mounts_volume).map(|id| id.0).collect();
     let is_this_volume = |mount: &PoolMount| mount.workspace == workspace && mount.name == name;

@@ -56,13 +56,14 @@ async fn wait_for_file_server_config(stream: &mut ControlStream) -> internal::Fi
 async fn create_volume(
     cluster: &TestCluster,
     (agent, stream): (&FakeAgent, &mut ControlStream),
+    name: &str,
     agent_reply: DataFrame,
 ) -> Result<(), Status> {
     let mut volumes = VolumeServiceClient::new(cluster.admin().channel.clone());
     let request = v1::CreateVolumeRequest {
         request_id: request_id(),
         workspace: "default".into(),
-        name: "data".into(),
+        name: name.into(),
         definition: "{kind: node, source: 'n1:/srv/data'}".into(),
     };
     let create_call = tokio::spawn(async move { volumes.create(request).await });
@@ -96,13 +97,16 @@ async fn node_exports_a_prepared_directory_to_all_nodes_of_the_cluster() {
     let error = create_volume(
         &cluster,
         (&server_agent, &mut server_stream),
+        "data",
         DataFrame::Error(symlink_error),
     )
     .await
     .unwrap_err();
     assert!(error.message().contains("is a link"), "{error}");
     let success_reply = DataFrame::Exports(internal::ListExportsResponse::default());
-    create_volume(&cluster, (&server_agent, &mut server_stream), success_reply).await.unwrap();
+    create_volume(&cluster, (&server_agent, &mut server_stream), "data", success_reply)
+        .await
+        .unwrap();
     let config = wait_for_file_server_config(&mut server_stream).await;
     assert_eq!(config.clients, ["10.0.0.1", "10.0.0.2"]);
     let export = &config.exports[0];
@@ -146,5 +150,28 @@ async fn node_exports_a_prepared_directory_to_all_nodes_of_the_cluster() {
     let list_request = v1::ListFileServersRequest::default();
     let servers = volumes.list_file_servers(list_request).await.unwrap().into_inner().servers;
     assert_eq!((&*servers[0].node, &*servers[0].job_ids), ("n1", &[job_id][..]));
+    cluster.stop().await;
+}
+
+#[tokio::test]
+async fn job_that_is_named_like_a_volume_does_not_use_it() {
+    let cluster = TestCluster::start().await;
+    let mut admin = cluster.admin();
+    let (agent, mut stream) = connect_agent(&cluster, "n1", "10.0.0.1").await;
+    stream.wait_until_inventory_is_stored(&agent, &cluster).await;
+    for name in ["data", "train"] {
+        let reply = DataFrame::Exports(internal::ListExportsResponse::default());
+        create_volume(&cluster, (&agent, &mut stream), name, reply).await.unwrap();
+    }
+    let spec = "name: train\nhold: true\ncommand: a\nmounts: [{name: data, path: /data}]\n";
+    admin.submit(spec).await.unwrap();
+    let mut volumes = VolumeServiceClient::new(admin.channel.clone());
+    let remove_request = |name: &str| v1::RemoveVolumeRequest {
+        request_id: request_id(),
+        workspace: "default".into(),
+        name: name.into(),
+    };
+    volumes.remove(remove_request("data")).await.unwrap_err();
+    volumes.remove(remove_request("train")).await.unwrap();
     cluster.stop().await;
 }
