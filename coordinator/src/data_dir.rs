@@ -35,7 +35,6 @@ use thiserror::Error;
 use yard_common::id::{ClusterId, Incarnation, MemberId, PrincipalId};
 use yard_common::limits::CONFIG_FILE_BYTES_MAX;
 use yard_core::command::{ClusterCommand, Command, Rejection};
-use yard_core::feature;
 use yard_core::sharing::SharingCommand;
 use yard_runtime::files::{self, FileError};
 use yard_runtime::identity::{
@@ -254,7 +253,7 @@ async fn bootstrap_cluster(
     let mut init_outcome = handle.init_cluster(peer, &Command::Cluster(initialize)).await;
     // Only a new cluster enables the recommended queue rules automatically. In an upgraded or
     // restored cluster, they would refuse jobs that it has accepted so far.
-    if matches!(init_outcome, Ok(Ok(_))) && build.feature_level_max >= feature::GUARANTEES {
+    if matches!(init_outcome, Ok(Ok(_))) {
         let enable_rules = Command::Sharing(SharingCommand::EnableRecommendedRules);
         init_outcome = handle.propose_when_leader(&enable_rules).await;
     }

@@ -375,9 +375,7 @@ fn save_credentials(
     if cluster != trust.cluster() {
         return Err(IdentityError::BadBundle("it belongs to another cluster").into());
     }
-    // An older coordinator does not send the incarnation, which then reads as 0. Such a coordinator
-    // supports only the first incarnation.
-    let incarnation = Incarnation(response.incarnation.max(1));
+    let incarnation = Incarnation(response.incarnation);
     let keys: Vec<&str> = response.authority_key_pem.iter().map(|key| &*key.text).collect();
     let authority = Authority::from_keys(&trust, &keys)?;
     let dir = DataDir::new(directory);

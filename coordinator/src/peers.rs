@@ -112,13 +112,6 @@ pub(crate) enum PeerError {
     UnknownResponse,
 }
 
-impl PeerError {
-    /// Whether the call failed because the coordinator's version is too old to implement it.
-    pub(crate) fn is_unimplemented(&self) -> bool {
-        matches!(self, PeerError::Call(status) if status.code() == Code::Unimplemented)
-    }
-}
-
 /// Connections to the other coordinators.
 pub(crate) struct Peers {
     tls: Arc<ClientTls>,

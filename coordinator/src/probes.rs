@@ -9,7 +9,6 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::timeout;
-use yard_common::capability;
 use yard_common::id::AllocationId;
 use yard_common::state::NodeState;
 use yard_core::state::State;
@@ -134,10 +133,7 @@ async fn probe_node(
     location: &AssignmentLocation,
     request: ProbeRequest,
 ) -> Result<ProbeAnswer, String> {
-    let node = state.nodes.get(location.node).ok_or("the node has left the cluster")?;
-    if !node.inventory.has_capability(capability::PROBE) {
-        return Err("the agent is too old to report stacks; upgrade it to 0.15.0 or later".into());
-    }
+    state.nodes.get(location.node).ok_or("the node has left the cluster")?;
     let payload = coordinator_data_message::Payload::Probe(ProbeAssignmentRequest {
         assignment: Some(location.assignment),
         request: minicbor::to_vec(request).expect("writing to a Vec cannot fail").into(),

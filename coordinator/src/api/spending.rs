@@ -5,8 +5,7 @@ use crate::api::auth::ApiCaller;
 use crate::api::shared::read::View;
 use crate::api::shared::refusal::Refusal;
 use crate::api::shared::serve::serve;
-use yard_core::command::{Command, Rejection, Role};
-use yard_core::feature::BUDGETS;
+use yard_core::command::{Command, Role};
 use yard_core::provision::{
     BudgetKey, BudgetScope, BudgetSettings, CostKey, ProvisionCommand, UNDATED_DAY,
 };
@@ -33,7 +32,6 @@ impl Api {
         request: v1::GetCostsRequest,
     ) -> Result<v1::GetCostsResponse, Refusal> {
         let view = self.view(caller, None).await?;
-        check_budgets_enabled(&view.state)?;
         let sees_only_own_workspaces = !view.has_cluster_role(Role::Viewer);
         let is_visible = |key: &CostKey| {
             !sees_only_own_workspaces
@@ -85,25 +83,12 @@ impl Api {
         request: v1::SetBudgetRequest,
     ) -> Result<v1::Changed, Refusal> {
         let view = self.view(caller, None).await?;
-        check_budgets_enabled(&view.state)?;
         let key = resolve_budget_key(&view, &request.key.unwrap_or_default())?;
         let settings =
             request.settings.map(|requested| budget_settings(&view.state, key, &requested));
         let command = ProvisionCommand::SetBudget(key, settings.transpose()?);
         self.write_and_acknowledge(caller, &request.request_id, Command::Provision(command)).await
     }
-}
-
-/// Refuses the call if the cluster's feature level is below `BUDGETS`. Costs are not metered at the
-/// lower levels, so a report would be empty and misleading.
-fn check_budgets_enabled(state: &State) -> Result<(), Refusal> {
-    let current_level = state.feature_level;
-    if current_level < BUDGETS {
-        return Err(
-            Rejection::FeatureLevelTooLow { required: BUDGETS, current: current_level }.into()
-        );
-    }
-    Ok(())
 }
 
 fn resolve_budget_key(view: &View, key: &v1::BudgetKey) -> Result<BudgetKey, Refusal> {

@@ -86,7 +86,7 @@ pub(crate) async fn step_stderr_tail(
     })
 }
 
-/// Empty if the node has no failed steps, does not answer, or is too old.
+/// Empty if the node has no failed steps, or does not answer.
 async fn read_tails(coordinator: &LocalCoordinator, node: &AssignmentLocation) -> Vec<StepTail> {
     let file = (TAILS_LOCAL_RANK, TAILS_FILE_BYTES_MAX);
     let bytes = read_file(coordinator, node, file, /* tail_lines */ 0).await;

@@ -31,7 +31,6 @@ use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
 use yard_common::ExitCause;
 use yard_common::id::{AllocationId, AttemptNumber, JobId, NodeId, TaskIndex};
-use yard_core::feature;
 use yard_core::limits::{CULPRIT_TEXT_BYTES_MAX, EVIDENCE_BYTES_MAX};
 use yard_core::state::State;
 use yard_core::watchdog::{Culprit, Diagnosis, ErrorKind};
@@ -177,9 +176,8 @@ pub(crate) async fn diagnose(
     let reported_step = step::in_metrics(coordinator, attempt).await;
     let is_first_failure = !matches!(context.log_source, LogSource::JobStep(_))
         && record.global_rank_of(&state, &first_failure) == Some(cause.rank);
-    let is_ambiguous = cause.kind == errors::ErrorKind::Gpu
-        && state.feature_level >= feature::RESUME_RULES
-        && !context.is_fault_of_one_node(&postmortem, cause);
+    let is_ambiguous =
+        cause.kind == errors::ErrorKind::Gpu && !context.is_fault_of_one_node(&postmortem, cause);
     Ok(DiagnosisResult {
         is_informative: cause.kind != errors::ErrorKind::Program || !is_first_failure,
         diagnosis: Diagnosis {

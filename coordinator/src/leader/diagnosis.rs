@@ -20,7 +20,6 @@ use yard_common::id::{AllocationId, JobId, TaskIndex};
 use yard_common::state::TaskState;
 use yard_core::command::{Actor, Command};
 use yard_core::event::Event;
-use yard_core::feature;
 use yard_core::resume::needs_diagnosis;
 use yard_core::state::{Job, State};
 use yard_core::watchdog::{Conclusion, Diagnosis, WatchdogCommand};
@@ -99,8 +98,7 @@ impl Backlog {
             let Event::AttemptEnded { job: id, tasks, attempt, cause, allocation } = *event else {
                 continue;
             };
-            let is_relevant = needs_diagnosis(cause) && state.feature_level >= feature::AUTO_RESUME;
-            let Some(job) = state.jobs.get(id).filter(|_| is_relevant) else { continue };
+            let Some(job) = state.jobs.get(id).filter(|_| needs_diagnosis(cause)) else { continue };
             let failed = FailedAttempt { job: id, task: tasks.first, number: attempt, allocation };
             (tasks.first..tasks.end()).for_each(|task| self.add_if_awaited(id, job, task));
             if !is_awaited(job, failed)

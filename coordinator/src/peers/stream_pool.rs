@@ -9,25 +9,12 @@ use crate::limits::{IDLE_STREAMS_MAX, REUSED_STREAM_BYTES_MAX};
 use futures_util::stream::{self, BoxStream, StreamExt};
 use parking_lot::Mutex;
 use prost::Message;
-use std::time::Duration;
 use tokio::sync::mpsc;
-use tokio::time::Instant;
-use tonic::{Code, Response, Status};
-
-/// How long a peer is assumed to lack the streaming method after it has rejected that method. The
-/// method is then tried again, since the peer may have been upgraded.
-const UPGRADE_RECHECK_DELAY: Duration = Duration::from_secs(60);
+use tonic::{Response, Status};
 
 /// The idle streams of one gRPC method on one connection.
 #[derive(Default)]
-pub(super) struct StreamPool<Req, Resp>(Mutex<PoolState<Req, Resp>>);
-
-#[derive(Default)]
-struct PoolState<Req, Resp> {
-    idle: Vec<OpenStream<Req, Resp>>,
-    /// Until then, the peer is assumed to lack the streaming method.
-    unsupported_until: Option<Instant>,
-}
+pub(super) struct StreamPool<Req, Resp>(Mutex<Vec<OpenStream<Req, Resp>>>);
 
 struct OpenStream<Req, Resp> {
     request_tx: mpsc::Sender<Req>,
@@ -39,8 +26,8 @@ pub(super) type RequestStream<Req> = tokio_stream::wrappers::ReceiverStream<Req>
 
 impl<Req: Message + Clone, Resp> StreamPool<Req, Resp> {
     /// Makes a call, which must be idempotent: if an idle stream fails, the request is sent again
-    /// on a new stream from `open`. Returns `None` if the request is too large or the peer lacks
-    /// the streaming method; the caller must then use the unary method.
+    /// on a new stream from `open`. Returns `None` if the request is too large; the caller must
+    /// then use the unary method.
     pub(super) async fn call<F, S>(
         &self,
         request: &Req,
@@ -50,12 +37,10 @@ impl<Req: Message + Clone, Resp> StreamPool<Req, Resp> {
         F: Future<Output = Result<Response<S>, Status>>,
         S: stream::Stream<Item = Result<Resp, Status>> + Send + 'static,
     {
-        if request.encoded_len() > REUSED_STREAM_BYTES_MAX
-            || self.0.lock().unsupported_until.is_some_and(|until| Instant::now() < until)
-        {
+        if request.encoded_len() > REUSED_STREAM_BYTES_MAX {
             return None;
         }
-        let idle_stream = self.0.lock().idle.pop();
+        let idle_stream = self.0.lock().pop();
         if let Some(stream) = idle_stream
             && stream.request_tx.try_send(request.clone()).is_ok()
             && let Ok(response) = self.receive_and_return_to_pool(stream).await
@@ -70,10 +55,6 @@ impl<Req: Message + Clone, Resp> StreamPool<Req, Resp> {
                 let response = self.receive_and_return_to_pool(stream).await;
                 Some(response.map(|message| Response::from_parts(headers, message, extensions)))
             }
-            Err(status) if status.code() == Code::Unimplemented => {
-                self.0.lock().unsupported_until = Some(Instant::now() + UPGRADE_RECHECK_DELAY);
-                None
-            }
             Err(status) => Some(Err(status)),
         }
     }
@@ -84,9 +65,9 @@ impl<Req: Message + Clone, Resp> StreamPool<Req, Resp> {
     ) -> Result<Resp, Status> {
         let closed_error = || Status::unavailable("the coordinator is stopping");
         let response = stream.responses.next().await.ok_or_else(closed_error)??;
-        let mut pool = self.0.lock();
-        if pool.idle.len() < IDLE_STREAMS_MAX {
-            pool.idle.push(stream);
+        let mut idle = self.0.lock();
+        if idle.len() < IDLE_STREAMS_MAX {
+            idle.push(stream);
         }
         Ok(response)
     }
@@ -97,6 +78,7 @@ mod tests {
     use super::*;
     use futures_util::future::join_all;
     use std::cell::Cell;
+    use std::time::Duration;
     use tokio::time::{sleep, timeout};
 
     /// A fake peer that echoes each request after a second, and closes each stream after three
@@ -105,16 +87,12 @@ mod tests {
     struct FakePeer {
         pool: StreamPool<String, String>,
         streams_opened: Cell<usize>,
-        lacks_streaming: Cell<bool>,
     }
 
     impl FakePeer {
         async fn call(&self, text: &str) -> Option<String> {
             let open = |requests: RequestStream<String>| async {
                 self.streams_opened.update(|count| count + 1);
-                if self.lacks_streaming.get() {
-                    return Err(Status::unimplemented(""));
-                }
                 Ok(Response::new(requests.take(3).then(|request| async {
                     sleep(Duration::from_secs(1)).await;
                     Ok(request)
@@ -144,20 +122,10 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn an_old_peer_gets_unary_calls_until_it_is_upgraded() {
-        let peer = FakePeer { lacks_streaming: true.into(), ..FakePeer::default() };
-        assert_eq!(peer.call("a").await, None);
-        peer.lacks_streaming.set(false);
-        assert_eq!(peer.call("b").await, None);
-        sleep(UPGRADE_RECHECK_DELAY).await;
-        assert_eq!(peer.call("c").await.unwrap(), "c");
-    }
-
-    #[tokio::test(start_paused = true)]
     async fn idle_streams_and_their_buffers_are_limited() {
         let peer = FakePeer::default();
         assert_eq!(peer.call(&"x".repeat(REUSED_STREAM_BYTES_MAX)).await, None);
         join_all((0..=IDLE_STREAMS_MAX).map(|_| peer.call("a"))).await;
-        assert_eq!(peer.pool.0.lock().idle.len(), IDLE_STREAMS_MAX);
+        assert_eq!(peer.pool.0.lock().len(), IDLE_STREAMS_MAX);
     }
 }

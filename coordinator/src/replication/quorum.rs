@@ -134,7 +134,7 @@ async fn push_to_all(
 
 /// Sends a key or code to coordinator `to`, if this coordinator has the item. Returns whether `to`
 /// is now known to have it.
-pub(super) async fn push(
+async fn push(
     coordinator: &LocalCoordinator,
     to: MemberId,
     item: &Item,

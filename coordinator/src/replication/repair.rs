@@ -6,12 +6,12 @@
 //! jobs cannot start without it. A *leaving* coordinator is one that is being removed.
 
 use super::inventory::wait_for_applied_index;
-use super::item::{Item, ItemKind, code_of_unfinished_jobs, scan_referenced_items, serving_nodes};
+use super::item::{Item, ItemKind, code_of_unfinished_jobs, serving_nodes};
 use super::plan::pull_targets;
 use super::pull::PullSources;
 use super::source::coordinator_address;
 use super::survey::{Scope, Survey, SurveyedItem, survey, survey_with_timeout};
-use super::{ReplicationError, pull, quorum, recopy};
+use super::{ReplicationError, pull, recopy};
 use crate::env::run_blocking;
 use crate::limits::REPLICATION_ITEM_FAILURES_MAX;
 use crate::member::LocalCoordinator;
@@ -245,26 +245,8 @@ pub(super) async fn request_repair(
     if id == local.id {
         return Ok(serve_repair(local, request).await);
     }
-    match local.peers.request_repair(id, &coordinator_address(local, id)?, request).await {
-        Err(error) if error.is_unimplemented() => {
-            let problem = push_required_items(local, id).await.err().map(|error| error.to_string());
-            // Version 0.4.0 cannot verify its copies, so they are trusted and count as verified.
-            Ok(RepairResponse { problem: problem.unwrap_or_default(), is_verified: true })
-        }
-        response => response.map_err(|error| ReplicationError::Peer(id, error)),
-    }
-}
-
-/// Pushes the required items to a coordinator of version 0.4.0, which does not pull them.
-async fn push_required_items(
-    local: &LocalCoordinator,
-    id: MemberId,
-) -> Result<(), ReplicationError> {
-    let (_, state) = local.raft.state();
-    for item in scan_referenced_items(local, state, Scope::Required).await?.into_keys() {
-        quorum::push(local, id, &item).await?;
-    }
-    Ok(())
+    let response = local.peers.request_repair(id, &coordinator_address(local, id)?, request).await;
+    response.map_err(|error| ReplicationError::Peer(id, error))
 }
 
 /// Serves a repair request.

@@ -147,7 +147,7 @@ async fn confirm_with_node(
 
 /// Asks a node which of `items` it has files for, and returns their positions in `items`. With
 /// `should_copy_again`, the node also sends the files to the coordinators. Returns `None` if the
-/// node is down, does not respond, or has an agent that is too old.
+/// node is down or does not respond.
 pub(super) async fn query_node(
     coordinator: &LocalCoordinator,
     node: NodeId,

@@ -11,7 +11,6 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::time::Instant;
 use yard_common::id::NodeId;
-use yard_core::feature;
 use yard_core::lease::{ArbiterSetId, ArbiterTerms, ArbiterTermsAck, NodeLease};
 use yard_core::state::State;
 
@@ -85,8 +84,7 @@ impl SentTerms {
         node_id: NodeId,
         exchange: &ArbiterExchange,
     ) -> Option<ArbiterTerms> {
-        // Arbiters exist only from this feature level on.
-        let node = state.nodes.get(node_id).filter(|_| state.feature_level >= feature::RECOVERY)?;
+        let node = state.nodes.get(node_id)?;
         let requested_promises =
             exchange.0.lock().requested_promises.get(&node_id).cloned().unwrap_or_default();
         let fence_times_ms =

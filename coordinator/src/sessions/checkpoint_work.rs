@@ -2,7 +2,6 @@
 
 use yard_common::id::{Generation, NodeId};
 use yard_core::checkpoints::NodeWork;
-use yard_core::command::capability;
 use yard_core::state::State;
 
 /// The last work that one control stream has sent, and the node's generation when it was computed.
@@ -11,13 +10,12 @@ use yard_core::state::State;
 pub(super) struct SentCheckpointWork(Option<(Generation, NodeWork)>);
 
 impl SentCheckpointWork {
-    /// Returns the node's work, and records it as sent. `None` if the agent already has it, or does
-    /// not support managed checkpoints.
+    /// Returns the node's work, and records it as sent. `None` if the agent already has it.
     pub(super) fn next_work_to_send(&mut self, state: &State, id: NodeId) -> Option<&NodeWork> {
         let node = state.nodes.get(id)?;
         let is_current =
             self.0.as_ref().is_some_and(|(generation, _)| *generation == node.generation);
-        if is_current || !node.inventory.has_capability(capability::MANAGED_CHECKPOINTS) {
+        if is_current {
             return None;
         }
         let mut work =

@@ -85,8 +85,7 @@ pub(crate) fn serve_control_stream(
         agent_boot_id: None,
         is_confirmed: false,
         reported_inventory: None,
-        supports_packed_gang_layout: false,
-        last_seen_level: feature::INITIAL,
+        last_seen_level: feature::FEATURE_LEVEL_MIN,
         queued_inventory: None,
         inventory_proposal: None,
         highest_fence: Fence::NONE,
@@ -97,7 +96,7 @@ pub(crate) fn serve_control_stream(
         sent_default_image: String::new(),
         sent_preload_images: None,
         file_server: FileServerSync::default(),
-        sent_arbiter_terms: None,
+        sent_arbiter_terms: SentTerms::default(),
         sent_evacuation: SentEvacuation::default(),
         sent_checkpoint_work: SentCheckpointWork::default(),
         sent_spare_assignments: SentSpareAssignments::default(),
@@ -154,8 +153,6 @@ type InventoryProposalResult = Result<Result<Reply, Rejection>, ProposeError>;
 /// The file server configuration that a stream has sent, and the timing of its next update.
 #[derive(Default)]
 struct FileServerSync {
-    /// Whether the agent can act as a file server.
-    is_supported: bool,
     sent_config: Option<FileServerConfig>,
     /// The revision of the exports from which the configuration was last computed.
     revision: u64,
@@ -188,8 +185,6 @@ struct ControlStream {
     is_confirmed: bool,
     /// The inventory in the agent's latest hello.
     reported_inventory: Option<Inventory>,
-    /// Whether the agent understands the compact encoding of a gang's layout.
-    supports_packed_gang_layout: bool,
     /// The cluster's feature level at the last call of `sync_inventory`. When the level rises above
     /// it, the inventory is proposed again, because lower levels omit newer fields. `send_setup`
     /// then also sends the new level to the agent.
@@ -213,8 +208,7 @@ struct ControlStream {
     /// The images that the agent was asked to preload; `None` if it does not support images.
     sent_preload_images: Option<Vec<String>>,
     file_server: FileServerSync,
-    /// The arbiter terms that were sent last; `None` if the agent does not support arbiters.
-    sent_arbiter_terms: Option<SentTerms>,
+    sent_arbiter_terms: SentTerms,
     sent_evacuation: SentEvacuation,
     sent_checkpoint_work: SentCheckpointWork,
     sent_spare_assignments: SentSpareAssignments,
@@ -448,19 +442,16 @@ impl ControlStream {
                 wall_ms: self.coordinator.env.wall_ms(),
                 feature_level: state.feature_level.0,
             }));
+            self.last_seen_level = state.feature_level;
             self.agent_setup_id = hello.setup.map(SetupId::from_proto).unwrap_or_default();
             let check_results = inventory.path_results.iter().flatten();
             self.sent_path_checks = check_results.map(|result| result.check.clone()).collect();
             self.sent_preload_images = inventory.has_capability(capability::IMAGE).then(Vec::new);
             let is_new_stream = true;
             self.send_setup(&state, node, is_new_stream)?;
-            self.file_server.is_supported = inventory.capability(capability::SERVE).is_some();
             self.send_file_server_config();
-            self.sent_arbiter_terms =
-                inventory.has_capability(capability::FENCING).then(SentTerms::default);
         }
         self.agent_boot_id = Some(inventory.boot_id);
-        self.supports_packed_gang_layout = hello.reads_packed_gang;
         self.reported_inventory = Some(inventory);
         self.sync_inventory(&state, node);
         self.send_node_work()
@@ -589,9 +580,8 @@ impl ControlStream {
         // until a setup message replaces that image.
         let needs_initial_message =
             pool_setup_id.has_setup() || !path_checks.is_empty() || supports_images;
-        // The message also carries the feature level. The agent must learn when that rises, because
-        // it may report expired registry credentials only from a certain level on.
-        let has_level_risen = supports_images && self.last_seen_level < state.feature_level;
+        // The message also carries the feature level, which limits what the agent may report.
+        let has_level_risen = self.last_seen_level < state.feature_level;
         if has_changed || has_level_risen || (is_new_stream && needs_initial_message) {
             self.sent_default_image = default_image.into();
             let encoded_path_checks =
@@ -623,9 +613,6 @@ impl ControlStream {
     /// Sends the exports and the clients of a file server, if they have changed. Updates are
     /// rate-limited, because many nodes may join in a short time.
     fn send_file_server_config(&mut self) {
-        if !self.file_server.is_supported {
-            return;
-        }
         let file_servers = &self.coordinator.sessions.file_servers;
         let (_, state) = self.coordinator.raft.state();
         let (revision, exports) = file_servers.exports_of(self.node, &state);
@@ -662,29 +649,16 @@ impl ControlStream {
     /// [`super::arbiters`]).
     fn send_arbiter_terms(&mut self, state: &State) -> Result<(), CloseReason> {
         let arbiters = &self.coordinator.sessions.arbiters;
-        if let Some(terms) = self
-            .sent_arbiter_terms
-            .as_mut()
-            .and_then(|sent| sent.next_terms_if_due(state, self.node, arbiters))
-        {
+        if let Some(terms) = self.sent_arbiter_terms.next_terms_if_due(state, self.node, arbiters) {
             let payload = terms.to_payload().map_err(|error| error.to_string())?;
             self.enqueue(CoordinatorPayload::ArbiterTerms(ArbiterTerms { payload }));
         }
         Ok(())
     }
 
-    /// Whether the agent's latest hello has this capability. Checking the state is not enough:
-    /// after a downgrade, the state lists the newer agent's capabilities until the stream is
-    /// confirmed. The older agent would close its stream on a message that it does not know.
-    fn agent_has_capability(&self, name: &str) -> bool {
-        self.reported_inventory.as_ref().is_some_and(|inventory| inventory.has_capability(name))
-    }
-
     /// Sends the node's work for managed checkpoints, if it has changed.
     fn send_checkpoint_work(&mut self, state: &State) -> Result<(), CloseReason> {
-        if self.agent_has_capability(capability::MANAGED_CHECKPOINTS)
-            && let Some(work) = self.sent_checkpoint_work.next_work_to_send(state, self.node)
-        {
+        if let Some(work) = self.sent_checkpoint_work.next_work_to_send(state, self.node) {
             let payload = work.to_payload().map_err(|error| error.to_string())?;
             self.enqueue(CoordinatorPayload::CheckpointWork(CheckpointWork { payload }));
         }
@@ -693,9 +667,7 @@ impl ControlStream {
 
     /// Sends the assignments that the node would run as a spare, if they have changed.
     fn send_spare_assignments(&mut self, state: &State) {
-        if self.agent_has_capability(capability::SPARE_PREFETCH)
-            && let Some(list) = self.sent_spare_assignments.next_list_to_send(state, self.node)
-        {
+        if let Some(list) = self.sent_spare_assignments.next_list_to_send(state, self.node) {
             self.enqueue(CoordinatorPayload::SpareAssignments(list));
         }
     }
@@ -703,12 +675,9 @@ impl ControlStream {
     /// Sends the node's evacuation request, if it has changed. For a node that is not a managed
     /// machine, the request only says whether the cluster has a bucket.
     fn send_evacuation(&mut self, state: &State) {
-        // Every agent that supports managed checkpoints can also upload to a bucket.
-        let has_bucket = self.coordinator.output_copies.bucket().is_ok()
-            && self.agent_has_capability(capability::MANAGED_CHECKPOINTS);
-        if let Some(request) = self
-            .agent_boot_id
-            .and_then(|_| self.sent_evacuation.next_request_to_send(state, self.node, has_bucket))
+        let has_bucket = self.coordinator.output_copies.bucket().is_ok();
+        if let Some(request) =
+            self.sent_evacuation.next_request_to_send(state, self.node, has_bucket)
         {
             self.enqueue(CoordinatorPayload::Evacuate(request));
         }
@@ -717,6 +686,9 @@ impl ControlStream {
     /// Sends any changes to the node's arbiter terms, checkpoint work, spare assignments and
     /// evacuation request. Then sends the desired set, if it is newer than the agent's.
     fn send_node_work(&mut self) -> Result<(), CloseReason> {
+        if self.agent_boot_id.is_none() {
+            return Ok(());
+        }
         let (_, state) = self.coordinator.raft.state();
         // Send the arbiter terms first: a node that was lost must not run jobs under an obsolete
         // arbiter set.
@@ -753,12 +725,6 @@ impl ControlStream {
         id: AssignmentId,
     ) -> Option<AssignmentDetailsMessage> {
         let now_ms = self.coordinator.env.monotonic_ms();
-        self.coordinator.sessions.assignment_details.detail_for(
-            state,
-            self.node,
-            id,
-            now_ms,
-            self.supports_packed_gang_layout,
-        )
+        self.coordinator.sessions.assignment_details.detail_for(state, self.node, id, now_ms)
     }
 }

@@ -28,15 +28,13 @@ pub(super) struct DetailCache {
 }
 
 impl DetailCache {
-    /// Builds the detail of one assignment. `supports_packed_layout` is whether the agent reads the
-    /// gang's nodes from the pre-encoded field `packed_gang`; older agents read `gang`.
+    /// Builds the detail of one assignment.
     pub(super) fn detail_for(
         &self,
         state: &State,
         node: NodeId,
         id: AssignmentId,
         now_ms: u64,
-        supports_packed_layout: bool,
     ) -> Option<AssignmentDetailsMessage> {
         let allocation = state.allocations.get(id.allocation)?;
         let job = state.jobs.get(allocation.job)?;
@@ -49,12 +47,7 @@ impl DetailCache {
             Arc::default()
         };
         let layout = layout.get_or_init(|| GangLayout::new(state, allocation, parsed_spec));
-        let packed_detail = build_detail(state, node, id, parsed_spec, layout)?;
-        Some(if supports_packed_layout {
-            packed_detail
-        } else {
-            layout.with_unpacked_gang(packed_detail)
-        })
+        build_detail(state, node, id, parsed_spec, layout)
     }
 }
 

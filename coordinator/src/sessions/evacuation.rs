@@ -5,8 +5,6 @@ use crate::limits::NEEDED_CHECKPOINTS_MAX;
 use std::time::Duration;
 use tokio::time::Instant;
 use yard_common::id::NodeId;
-use yard_core::command::capability;
-use yard_core::feature;
 use yard_core::provision::{CapacityType, Machine, MachinePhase};
 use yard_core::state::{State, TaskPhase};
 use yard_proto::internal::{Evacuate, NeededCheckpoint};
@@ -28,11 +26,6 @@ impl SentEvacuation {
         has_bucket: bool,
     ) -> Option<Evacuate> {
         let node = state.nodes.get(node_id)?;
-        // Uploads to a bucket were added in the same version as managed checkpoints, so this
-        // capability stands for both.
-        let has_bucket = has_bucket
-            && state.feature_level >= feature::MANAGED_STORAGE
-            && node.inventory.has_capability(capability::MANAGED_CHECKPOINTS);
         let Some(machine) = state.machine_of(node) else {
             let request = Evacuate { has_bucket, ..Evacuate::default() };
             let previous = self.0.replace((request.clone(), Instant::now()));

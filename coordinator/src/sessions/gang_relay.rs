@@ -97,9 +97,7 @@ pub(crate) async fn relay_gang_link(
             return Err(to_error(error.message));
         }
         Ok(_) => {
-            return Err(GangRelayError::Refused(
-                "its agent does not support gang links; upgrade it".into(),
-            ));
+            return Err(GangRelayError::Refused("its agent closed the link".into()));
         }
         Err(status) => return Err(GangRelayError::Refused(status.message().into())),
     }

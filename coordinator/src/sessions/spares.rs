@@ -3,8 +3,6 @@
 
 use yard_common::id::{AllocationId, NodeId};
 use yard_convert::detail::spare_assignments_message;
-use yard_core::command::capability;
-use yard_core::feature;
 use yard_core::state::State;
 use yard_proto::internal::SpareAssignments;
 
@@ -14,16 +12,14 @@ pub(super) struct SentSpareAssignments(Option<Vec<AllocationId>>);
 
 impl SentSpareAssignments {
     /// Returns the assignments for which the node is a spare, and records that list as sent.
-    /// Returns `None` if the agent already has the list, or cannot prefetch.
+    /// Returns `None` if the agent already has the list.
     pub(super) fn next_list_to_send(
         &mut self,
         state: &State,
         id: NodeId,
     ) -> Option<SpareAssignments> {
         let allocations = allocations_to_prefetch(state, id);
-        if self.0.as_ref() == Some(&allocations)
-            || !state.nodes.get(id)?.inventory.has_capability(capability::SPARE_PREFETCH)
-        {
+        if self.0.as_ref() == Some(&allocations) {
             return None;
         }
         Some(spare_assignments_message(state, id, self.0.insert(allocations)))
@@ -32,11 +28,6 @@ impl SentSpareAssignments {
 
 /// The allocations for which a node is a spare, and whose data it can prefetch now.
 fn allocations_to_prefetch(state: &State, node: NodeId) -> Vec<AllocationId> {
-    // Prefetching was introduced with the feature level `MANAGED_STORAGE`. Older coordinators
-    // refuse to send code and secrets to a spare.
-    if state.feature_level < feature::MANAGED_STORAGE {
-        return Vec::new();
-    }
     let can_prefetch = |id: &AllocationId| {
         let compiled = &state.jobs[state.allocations[*id].job].compiled;
         // A spare must not resolve the image's tag, since the gang may get another digest. The

@@ -19,7 +19,7 @@ use yard_common::id::NodeId;
 use yard_common::state::NodeState;
 use yard_coordinator_files::bucket::{BucketError, ObjectIndex};
 use yard_core::checkpoints::{DurableStorage, PartId, Survivor, SurvivorSearch, SurvivorVerdict};
-use yard_core::command::{Actor, ClusterCommand, Command, capability};
+use yard_core::command::{Actor, ClusterCommand, Command};
 use yard_core::limits::DURABLE_CHECKPOINTS_MAX;
 use yard_core::state::State;
 
@@ -108,9 +108,9 @@ fn update_awaited_nodes(coordinator: &LocalCoordinator, first_new_node: NodeId) 
     let awaited = state.nodes.iter().filter(|(id, node)| {
         let is_readable = matches!(node.state, NodeState::Up | NodeState::Suspect);
         let has_reported = found.on_nodes.get(id).is_some_and(|report| !report.has_unsaved_parts);
-        *id < first_new_node
-            && node.inventory.has_capability(capability::CHECKPOINT_INDEX)
-            && !(is_readable && has_reported)
+        // A node whose agent has never connected has no checkpoints.
+        let has_connected = node.inventory.capabilities.is_some();
+        *id < first_new_node && has_connected && !(is_readable && has_reported)
     });
     found.awaited_nodes = awaited.map(|(id, _)| id).collect();
     found.awaited_nodes.len()

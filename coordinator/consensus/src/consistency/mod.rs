@@ -139,7 +139,7 @@ impl ConsistencyChecker {
         let Dependencies { log, disk_space, shared_state, env, .. } = &self.0.dependencies;
         let vote = log.durable_vote();
         let last_position = log.last_position();
-        let cluster_ms = Some(shared_state.cluster_ms(env.monotonic_ms()));
+        let cluster_ms = shared_state.cluster_ms(env.monotonic_ms());
         MemberStatus {
             vote,
             last_position,
@@ -160,9 +160,7 @@ impl ConsistencyChecker {
 
     fn record_status(&self, member: MemberId, status: MemberStatus) {
         let received_at_ms = self.0.dependencies.env.monotonic_ms();
-        if let Some(cluster_ms) = status.cluster_ms {
-            self.0.dependencies.shared_state.observe_peer_time(cluster_ms, received_at_ms);
-        }
+        self.0.dependencies.shared_state.observe_peer_time(status.cluster_ms, received_at_ms);
         let mut statuses = self.lock_received_statuses();
         let previous_vote = statuses.get(&member).and_then(|received| received.highest_vote);
         let highest_vote = if vote_sort_key(&status.vote) > vote_sort_key(&previous_vote) {

@@ -117,9 +117,9 @@ pub(crate) struct MemberStatus {
     /// The free space on its disk.
     #[n(3)]
     pub(crate) free_bytes: u64,
-    /// Its current cluster time. `None` from older versions, which do not send it.
+    /// Its current cluster time.
     #[n(4)]
-    pub(crate) cluster_ms: Option<u64>,
+    pub(crate) cluster_ms: u64,
 }
 
 /// A request for another member's hashes.

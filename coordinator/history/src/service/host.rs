@@ -8,8 +8,7 @@ use yard_coordinator_files::attempts::AttemptHistory;
 use yard_core::state::State;
 use yard_proto::internal::{FetchHistoryRequest, HistoryCursor, HistoryPage, HistoryRecord};
 
-/// The response of another coordinator. It is `Ok(None)` if that coordinator has left the cluster,
-/// or if its version lacks the RPC.
+/// The response of another coordinator. It is `Ok(None)` if that coordinator has left the cluster.
 pub type PeerResponse<'a, T> = BoxFuture<'a, Result<Option<T>, String>>;
 
 /// The parts of a coordinator that the history service uses.

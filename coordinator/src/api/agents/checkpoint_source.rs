@@ -14,7 +14,7 @@ use yard_common::spec::JobSpec;
 use yard_common::spec::producer::Producer;
 use yard_convert::TaskIndices;
 use yard_core::checkpoints::{CheckpointEvent, ManagedCheckpoint, ResumePlan, TaskCheckpoints};
-use yard_core::command::{Actor, Command, NodeCommand, Role, capability};
+use yard_core::command::{Actor, Command, NodeCommand, Role};
 use yard_core::state::{Job, State};
 
 /// The task whose checkpoint an attempt starts from.
@@ -62,24 +62,7 @@ impl Api {
             self.write(Actor::Node(node), &self.random_request_id(), command).await?;
             state = self.fresh_state(/* min_index */ LogIndex(0)).await?;
         }
-        let mut plan = plan_from_source(&state, &source, chosen_number(&state, allocation), plan);
-        let mut parts = plan.checkpoint.iter().flat_map(|point| &point.parts);
-        let source_job = state.jobs.get(source.id.job);
-        let is_chunked = source_job.is_some_and(|job| job.compiled.has_chunked_checkpoints());
-        let needed_capability = if is_chunked && plan.checkpoint.is_some() {
-            Some(capability::CHECKPOINT_CHUNKS)
-        } else {
-            parts.any(|part| !part.shared.is_empty()).then_some(capability::SNAPSHOTS)
-        };
-        if let Some((reader, needed)) = state.nodes.get(node).zip(needed_capability)
-            && !reader.inventory.has_capability(needed)
-        {
-            plan.source_problem = Some(format!(
-                "node {} cannot read this checkpoint; upgrade its agent",
-                reader.name
-            ));
-        }
-        Ok(plan)
+        Ok(plan_from_source(&state, &source, chosen_number(&state, allocation), plan))
     }
 
     /// Finds the source of a task, with the current permissions of the task's owner. The error is a

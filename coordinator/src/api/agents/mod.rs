@@ -24,7 +24,6 @@ use yard_common::id::{LogIndex, MemberId, NodeId};
 use yard_convert::GangLinkEnds;
 use yard_convert::wire::Payload;
 use yard_core::command::{Actor, Command, Inventory, NodeCommand, Reply};
-use yard_core::feature;
 use yard_core::lease::Renewal;
 use yard_proto::convert;
 use yard_proto::internal::agent_service_server::AgentService;
@@ -351,7 +350,7 @@ impl Api {
     ) -> Result<internal::JoinResponse, Refusal> {
         let presented_token = parse_token(&request.token_id, request.token_secret.as_ref())?;
         let state = self.fresh_state(/* min_index */ LogIndex(0)).await?;
-        let request_id = key_bound_request_id(&state, &request.request_id, &request.csr_der)?;
+        let request_id = key_bound_request_id(&request.request_id, &request.csr_der)?;
         let PresentedToken { id: token_id, secret_sha256 } = presented_token;
         // The token of a managed pool's machine is stored in the machine's record, which
         // `check_token` does not search.
@@ -362,11 +361,14 @@ impl Api {
         // Wait for admission only after the token check, so that callers without a valid token
         // cannot delay joins.
         self.overload.admission.joins.admit().await;
-        // Restrict the inventory to the initial feature level. Otherwise, a join that is retried
-        // after the level was raised would be a different request. The agent reports its full
-        // inventory once it starts.
-        let inventory =
-            Inventory::from_payload(&request.inventory)?.restricted_to_level(feature::INITIAL);
+        // The agent reports these fields once it starts. Their limits depend on the feature level,
+        // and a join that is retried after a raise must be the same request.
+        let inventory = Inventory {
+            capabilities: None,
+            path_results: None,
+            evacuation: None,
+            ..Inventory::from_payload(&request.inventory)?
+        };
         let names = certificate_names(&inventory);
         // Sign once for a placeholder node, so that an invalid signing request fails before the
         // join consumes the token.

@@ -131,8 +131,8 @@ impl Api {
         Err(Refusal::new(Code::FailedPrecondition, ErrorCode::WrongState, message))
     }
 
-    /// Removes a coordinator. Serves older clients, which can neither show progress nor force a
-    /// removal.
+    /// Removes a coordinator. Unlike a decommission, this call neither shows progress nor forces
+    /// a removal.
     pub(crate) async fn remove_member(
         &self,
         caller: &ApiCaller,

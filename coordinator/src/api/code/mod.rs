@@ -470,8 +470,7 @@ fn requesting_node(
     request: &internal::FetchTreeRequest,
 ) -> Option<RequestingNode> {
     let node_record = state.nodes.get(node)?;
-    // An older agent does not send the name under which it serves the tree, so it cannot be a
-    // source.
+    // An agent that may not use peers sends no name for the tree, so it cannot be a source.
     let can_serve = request.serving_name.len() == size_of::<Hash>();
     let port = node_record.inventory.peer_port().filter(|port| *port > 0 && can_serve);
     let peer_address = port.map(|port| ContentSource {

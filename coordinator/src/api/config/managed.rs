@@ -10,8 +10,7 @@ use crate::provisioning::old_agents;
 use tonic::Code;
 use yard_common::ErrorCode;
 use yard_common::id::{PoolId, PrincipalId};
-use yard_core::command::{Command, Rejection};
-use yard_core::feature::{BUDGETS, PROVISIONING};
+use yard_core::command::Command;
 use yard_core::provision::{BudgetScope, GangFailures, ProvisionCommand, ServiceKind};
 use yard_core::state::State;
 use yard_proto::v1;
@@ -27,14 +26,6 @@ impl Api {
         request: v1::ConfigurePoolRequest,
     ) -> Result<v1::Changed, Refusal> {
         let view = self.view(caller, None).await?;
-        // No provider can exist below the feature level `PROVISIONING`, so report the level rather
-        // than a misleading "no such provider".
-        let level = view.state.feature_level;
-        if level < PROVISIONING {
-            return Err(
-                Rejection::FeatureLevelTooLow { required: PROVISIONING, current: level }.into()
-            );
-        }
         let requested_settings = request.provisioning.as_ref().ok_or_else(|| {
             Refusal::invalid("provisioning", "required; send the complete settings")
         })?;
@@ -45,8 +36,7 @@ impl Api {
             .map(|pool_settings| self.validated_pool_config(&view, Some(pool_settings)));
         let mut provisioning_settings =
             yard_convert::provisioning_from_proto(provider, requested_settings)?;
-        // An older client does not send `keep_limit` (the timeout for unsaved data), so keep the
-        // current value.
+        // An update without `keep_limit` (the timeout for unsaved data) keeps the current value.
         if requested_settings.keep_limit.is_none() {
             let current_pool = view
                 .state
@@ -62,7 +52,7 @@ impl Api {
             pool: request.pool,
             initial_count: request.initial,
             // To remeasure is to discard the resources that were measured for the pool's shapes.
-            should_remeasure: (request.remeasure && level >= BUDGETS).then_some(true),
+            should_remeasure: request.remeasure.then_some(true),
         };
         self.write_and_acknowledge(caller, &request.request_id, Command::Provision(command)).await
     }

@@ -4,7 +4,6 @@
 use crate::api::jobs::{ended_attempts, job_details, job_labels};
 use crate::attempts::AttemptHistory;
 use crate::member::LocalCoordinator;
-use crate::peers::PeerError;
 use prost::Message;
 use tokio::sync::watch;
 use yard_common::id::{JobId, LogIndex, MemberId};
@@ -77,10 +76,8 @@ impl HostCoordinator for LocalCoordinator {
     ) -> PeerResponse<'_, HistoryPage> {
         Box::pin(async move {
             let Some(peer_info) = self.address_of(peer) else { return Ok(None) };
-            // Versions before 0.6.0 have no history database, and lack this RPC.
-            none_if_unimplemented(
-                self.peers.read_history_changes(peer, &peer_info.address, cursor).await,
-            )
+            let result = self.peers.read_history_changes(peer, &peer_info.address, cursor).await;
+            result.map(Some).map_err(|error| error.to_string())
         })
     }
 
@@ -91,17 +88,8 @@ impl HostCoordinator for LocalCoordinator {
     ) -> PeerResponse<'_, Vec<HistoryRecord>> {
         Box::pin(async move {
             let Some(peer_info) = self.address_of(peer) else { return Ok(None) };
-            // Versions before 0.11.0 lack this RPC.
             let result = self.peers.fetch_history_records(peer, &peer_info.address, request).await;
-            none_if_unimplemented(result.map(|response| response.records))
+            result.map(|response| Some(response.records)).map_err(|error| error.to_string())
         })
-    }
-}
-
-fn none_if_unimplemented<T>(result: Result<T, PeerError>) -> Result<Option<T>, String> {
-    match result {
-        Ok(response) => Ok(Some(response)),
-        Err(error) if error.is_unimplemented() => Ok(None),
-        Err(error) => Err(error.to_string()),
     }
 }

@@ -12,12 +12,9 @@ use crate::sessions::{ResponseStream, call_agent};
 use futures_util::StreamExt;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
-use tonic::Code;
 use yard_common::id::{AllocationId, LogIndex, NodeId, PoolId};
 use yard_common::image::{Digest, Reference, registry_host};
-use yard_core::command::{
-    AccessCommand, Actor, Command, MissingCapabilityReason, NodeCommand, capability,
-};
+use yard_core::command::{AccessCommand, Actor, Command, NodeCommand};
 use yard_core::state::{Secret, SecretName, State};
 use yard_proto::internal::agent_data_message::Payload as AgentPayload;
 use yard_proto::internal::{NodeImagesRequest, coordinator_data_message, node_images_request};
@@ -244,8 +241,8 @@ impl Api {
         .await
     }
 
-    /// Sends an image request to a node's agent, unless that agent is too old to support images.
-    /// `extract_response` picks the response out of each message of the agent.
+    /// Sends an image request to a node's agent. `extract_response` picks the response out of each
+    /// message of the agent.
     async fn send_image_request<T: Send + 'static>(
         &self,
         caller: &ApiCaller,
@@ -255,13 +252,6 @@ impl Api {
     ) -> Result<ResponseStream<T>, Refusal> {
         let view = self.view(caller, None).await?;
         let node = yard_convert::node_id(&view.state, node_name)?;
-        let unsupported_reason =
-            view.state.nodes[node].inventory.missing_capability_reason(capability::IMAGE);
-        if let Some(MissingCapabilityReason::UnknownToAgent(version)) = unsupported_reason {
-            let problem =
-                format!("the agent of {node_name} ({version}) does not support images; upgrade it");
-            return Err(Refusal::without_error_code(Code::FailedPrecondition, problem));
-        }
         let request =
             coordinator_data_message::Payload::Image(NodeImagesRequest { payload: Some(request) });
         let agent_stream = call_agent(self, node, caller.user().ok(), request).await?;

@@ -7,14 +7,10 @@ use crate::api::shared::refusal::Refusal;
 use prost::Message;
 use tokio::time::timeout;
 use tonic::Code;
-use yard_common::capability::parse_version;
 use yard_convert::wire::Payload;
 use yard_core::provision::PoolCheck;
 use yard_proto::instance::{HEARTBEAT_INTERVAL, QUERY_TIMEOUT};
 use yard_proto::v1;
-
-/// The first provider version that can check a pool.
-const PROVIDER_VERSION_MIN: [u32; 3] = [0, 8, 0];
 
 impl Api {
     pub(super) async fn check_pool(
@@ -39,21 +35,9 @@ impl Api {
         }
         let provider_id = pool.settings.provider;
         let provider_name = &state.principals[pool.settings.provider].name;
-        let not_connected_error = || {
-            precondition_error(format!(
-                "provider {provider_name} is not connected; see `yard service ls`"
-            ))
-        };
-        // Queries go to the active instance, which is the one that has been connected longest.
-        let version = self
-            .service_instances
-            .oldest(provider_id)
-            .ok_or_else(not_connected_error)?
-            .instance
-            .version;
-        if parse_version(&version) < Some(PROVIDER_VERSION_MIN) {
+        if self.service_instances.oldest(provider_id).is_none() {
             return Err(precondition_error(format!(
-                "provider {provider_name} has version {version}; upgrade it to 0.8.0 or later"
+                "provider {provider_name} is not connected; see `yard service ls`"
             )));
         }
         let check = PoolCheck {
@@ -69,6 +53,7 @@ impl Api {
                 .map(|id| state.pools[id].name.to_string())
                 .collect(),
         };
+        // Queries go to the active instance, which is the one that has been connected longest.
         let query = self.service_instances.query_oldest(provider_id, check.to_payload()?);
         // The provider abandons the check after `QUERY_TIMEOUT`; allow one more heartbeat interval
         // for its reply.

@@ -143,7 +143,7 @@ impl Api {
         let is_declared_deleted = request.forget;
         if request.force
             && !is_declared_deleted
-            && let Some(command) = vms::unknown_vm_deletion_command(&view.state, &request.machine)?
+            && let Some(command) = vms::unknown_vm_deletion_command(&view.state, &request.machine)
         {
             return self
                 .write_and_acknowledge(caller, &request.request_id, Command::Provision(command))

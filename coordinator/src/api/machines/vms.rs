@@ -10,19 +10,14 @@ use prost::Message;
 use tokio::time::timeout;
 use tonic::Code;
 use yard_common::ErrorCode;
-use yard_common::capability::parse_version;
 use yard_common::id::PrincipalId;
 use yard_convert::wire::Payload;
 use yard_core::provision::{
-    MachinePhase, ProvisionCommand, Service, ServiceInstance, ServiceKind, VmQuery,
-    is_generated_name,
+    MachinePhase, ProvisionCommand, Service, ServiceKind, VmQuery, is_generated_name,
 };
 use yard_core::state::State;
 use yard_proto::instance::{HEARTBEAT_INTERVAL, QUERY_TIMEOUT};
 use yard_proto::v1;
-
-/// The first provider version that can list its VMs on request, and delete unknown ones.
-const PROVIDER_VERSION_MIN: [u32; 3] = [0, 11, 0];
 
 impl Api {
     pub(super) async fn list_vms(
@@ -65,9 +60,8 @@ impl Api {
     /// Requests the VM list of one provider. A failure is reported in the listing's `error`.
     async fn fetch_provider_vms(&self, state: &State, id: PrincipalId) -> v1::ProviderVms {
         let error_listing = |error: String| v1::ProviderVms { error, ..Default::default() };
-        let (Some(oldest_instance), Some(cluster)) =
-            (self.service_instances.oldest(id), state.cluster)
-        else {
+        let is_connected = self.service_instances.oldest(id).is_some();
+        let Some(cluster) = state.cluster.filter(|_| is_connected) else {
             // A provider's cloud account is recorded when its first instance becomes active. A
             // provider without an account never connected, and so has no VMs. After a restore that
             // is uncertain, since the backup may predate its first connection.
@@ -79,9 +73,6 @@ impl Api {
             return error_listing("no instance is connected".into());
         };
         // The query goes to the active instance, which is the one that has been connected longest.
-        if let Some(problem) = version_problem(&oldest_instance.instance) {
-            return error_listing(problem);
-        }
         let query = async {
             self.service_instances.query_oldest(id, VmQuery { cluster }.to_payload().ok()?).await
         };
@@ -109,17 +100,9 @@ pub(super) fn unknown_vm_error(state: &State, name: &str) -> Option<Refusal> {
 }
 
 /// The command that deletes the unknown VM called `name`, or `None` if there is no such VM.
-pub(super) fn unknown_vm_deletion_command(
-    state: &State,
-    name: &str,
-) -> Result<Option<ProvisionCommand>, Refusal> {
-    let Some((id, service)) = provider_of_unknown_vm(state, name) else { return Ok(None) };
-    if let Some(problem) = service.active_instance.as_ref().and_then(version_problem) {
-        let provider = &state.principals[id].name;
-        let message = format!("provider {provider} cannot delete unknown VMs: {problem}");
-        return Err(Refusal::without_error_code(Code::FailedPrecondition, message));
-    }
-    Ok(Some(ProvisionCommand::DeleteUnknownVm(id, name.into())))
+pub(super) fn unknown_vm_deletion_command(state: &State, name: &str) -> Option<ProvisionCommand> {
+    let (id, _) = provider_of_unknown_vm(state, name)?;
+    Some(ProvisionCommand::DeleteUnknownVm(id, name.into()))
 }
 
 /// The provider that reported the unknown VM `name`. If several providers share a cloud account,
@@ -129,13 +112,6 @@ fn provider_of_unknown_vm<'a>(state: &'a State, name: &str) -> Option<(Principal
     services
         .filter(|(_, service)| service.unknown_vms.iter().any(|vm_name| **vm_name == *name))
         .max_by_key(|(_, service)| service.active_instance.is_some())
-}
-
-/// The problem to report if an instance is older than [`PROVIDER_VERSION_MIN`].
-fn version_problem(instance: &ServiceInstance) -> Option<String> {
-    let version = &instance.version;
-    (parse_version(version) < Some(PROVIDER_VERSION_MIN))
-        .then(|| format!("its instance has version {version}, and 0.11.0 or later is required"))
 }
 
 /// Adds the state's details to a provider's listing. `None` if the service was removed in the

@@ -13,18 +13,13 @@ use yard_common::ErrorCode;
 use yard_common::id::{LogIndex, NodeId};
 use yard_common::state::NodeState;
 use yard_convert::FromProtoEnum;
-use yard_core::command::{Actor, Command, DrainSchedule, NodeCommand, TokenScope, required_level};
+use yard_core::command::{Actor, Command, DrainSchedule, NodeCommand, TokenScope};
 use yard_core::notice::{NoticeKind, NoticeReport};
 use yard_core::state::State;
 use yard_proto::convert::page;
 use yard_proto::v1::node_service_server::NodeService;
 use yard_proto::{convert, v1};
 use yard_runtime::identity::TokenKind;
-
-/// If the feature level is too low for the `ShuttingDown` command, a node that shuts down gets a
-/// maintenance window of at most this length instead. By the end of the window, the node has
-/// stopped its jobs itself, or is about to do so.
-const SHUTDOWN_MAINTENANCE_DURATION_MS_MAX: u64 = 10_000;
 
 serve!(NodeService [SetupLogStream = v1::SetupLogResponse] {
     list: v1::ListNodesRequest => v1::ListNodesResponse = list_nodes;
@@ -266,17 +261,7 @@ impl Api {
         let is_shutting_down = request.goes_down;
         let command = match (is_agent_back, request.for_ms) {
             (false, duration_ms) if is_shutting_down => {
-                let command = NodeCommand::ShuttingDown { node, duration_ms };
-                if required_level(&Command::Node(command.clone())) <= state.feature_level {
-                    command
-                } else {
-                    // Keep the window short: the node cannot be marked `Lost` during it, and its
-                    // attempts end only once the node is `Lost`.
-                    NodeCommand::SetMaintenance {
-                        node,
-                        duration_ms: duration_ms.min(SHUTDOWN_MAINTENANCE_DURATION_MS_MAX),
-                    }
-                }
+                NodeCommand::ShuttingDown { node, duration_ms }
             }
             (false, duration_ms) => NodeCommand::SetMaintenance { node, duration_ms },
             (true, 0) => NodeCommand::AgentReconnected(node),

@@ -17,8 +17,7 @@ use crate::bundles::{EvacuatedCopy, EvacuationMetadata, EvacuationQuota, StubFil
 use crate::limits::BUCKET_COPY_BYTES_MIN;
 use bytes::{Bytes, BytesMut};
 use tonic::{Code, Streaming};
-use yard_coordinator_files::bucket::{Bucket, BucketError, BucketObject, object_name};
-use yard_core::feature;
+use yard_coordinator_files::bucket::{BucketError, BucketObject, object_name};
 use yard_proto::internal::{
     BucketUpload, EvacuatedCopyHeader, PutOutputRequest, PutOutputResponse,
 };
@@ -54,10 +53,9 @@ impl Api {
             }
         }
         // The bucket gets even the small parts of a checkpoint, so that it has the whole of it.
-        let is_eligible = header.supports_bucket
-            && (header.size_bytes >= BUCKET_COPY_BYTES_MIN || label.is_of_checkpoint());
+        let is_eligible = header.size_bytes >= BUCKET_COPY_BYTES_MIN || label.is_of_checkpoint();
         let mut local_bytes = header.size_bytes;
-        let bucket = self.writable_bucket().ok().filter(|_| is_eligible);
+        let bucket = store.bucket().ok().filter(|_| is_eligible);
         if let Some(bucket) = bucket {
             if let Some(obstacle) = self.bucket_health.upload_obstacle().await {
                 return Err(Refusal::without_error_code(Code::FailedPrecondition, obstacle));
@@ -69,10 +67,10 @@ impl Api {
             local_bytes = 0;
         }
         store.check_evacuated_fits(owner, local_bytes, quota).await.map_err(storage_refusal)?;
-        let accepts_chunks = self.raft.state().1.feature_level >= feature::LARGE_CHECKPOINTS;
         Ok(PutOutputResponse {
             uses_bucket: bucket.is_some(),
-            accepts_chunks,
+            // Agents of 0.26.0 hash large files in chunks only if this is set.
+            accepts_chunks: true,
             ..Default::default()
         })
     }
@@ -83,7 +81,7 @@ impl Api {
         admission: &AcceptedCopy,
         upload: &BucketUpload,
     ) -> Result<PutOutputResponse, Refusal> {
-        let bucket = self.writable_bucket()?;
+        let bucket = self.output_copies.bucket()?;
         if upload.chunk_index > bucket.settings.bytes_max / BUCKET_CHUNK_BYTES {
             let message = "the copy is larger than `bucket.size_mib`";
             return Err(Refusal::without_error_code(Code::ResourceExhausted, message));
@@ -102,7 +100,7 @@ impl Api {
         (manifest_bytes, initial_data): (Bytes, Bytes),
         mut messages: Streaming<PutOutputRequest>,
     ) -> Result<PutOutputResponse, Refusal> {
-        let bucket = self.writable_bucket()?;
+        let bucket = self.output_copies.bucket()?;
         let manifest = parse_evacuated_manifest(self, manifest_bytes.clone()).await?;
         let prefix_bytes = Manifest::stream_prefix(&manifest_bytes).len() as u64;
         let content_lens = manifest.contents().into_iter().map(|content| content.len);
@@ -140,17 +138,6 @@ impl Api {
         }
         store.store_stub(owner, files, (label, retention), quota).await.map_err(storage_refusal)?;
         Ok(PutOutputResponse { is_stored: true, uses_bucket: true, ..Default::default() })
-    }
-
-    /// The bucket, if all coordinators run a version that understands stubs.
-    fn writable_bucket(&self) -> Result<&Bucket, Refusal> {
-        let (_, state) = self.raft.state();
-        if state.feature_level < feature::MANAGED_STORAGE {
-            return Err(Refusal::unavailable(
-                "cannot use the bucket until the upgrade is complete",
-            ));
-        }
-        Ok(self.output_copies.bucket()?)
     }
 
     fn name_of_object(

@@ -11,7 +11,6 @@ use yard_common::ErrorCode;
 use yard_common::id::{RequestId, TokenId};
 use yard_common::limits::TOKEN_LIFETIME_MS_MAX;
 use yard_core::command::{AccessCommand, Actor, Command, TokenScope};
-use yard_core::feature;
 use yard_core::state::State;
 use yard_proto::v1::Secret;
 use yard_proto::{convert, internal, v1};
@@ -167,19 +166,12 @@ pub(crate) fn check_token(
 ///
 /// A retry gets the original reply, and with it a certificate for the key in the retry's CSR. With
 /// this binding, a retry with another key is a new request, which fails because the token is
-/// consumed. Below the feature level `USER_QUOTAS`, the id is returned unchanged. So on an outdated
-/// state, a retry could get another id than the first try.
+/// consumed.
 pub(crate) fn key_bound_request_id(
-    fresh_state: &State,
     request_id: &bytes::Bytes,
     csr: &[u8],
 ) -> Result<bytes::Bytes, Refusal> {
     let parsed_request_id = convert::request_id_from_bytes(request_id)?;
-    // Below this feature level, the cluster may have older agents. They generate a new key for each
-    // try, so the binding would make their retries fail.
-    if fresh_state.feature_level < feature::USER_QUOTAS {
-        return Ok(request_id.clone());
-    }
     let mut hash = Sha256::default();
     hash.update(&csr_key_sha256(csr)?);
     hash.update(&parsed_request_id.to_u128().to_be_bytes());

@@ -148,13 +148,7 @@ impl Api {
         let leader = self.leader().and_then(|id| Some((id, self.address_of(id)?.address)));
         let (leader, address) = leader.ok_or("an election is in progress")?;
         let request = ForwardReadRequest { user_id: user.0, read: Some(read) };
-        self.peers.forward_read(leader, &address, request).await.map_err(|error| {
-            if error.is_unimplemented() {
-                "the leader's version is older than 0.11.0".into()
-            } else {
-                error.to_string()
-            }
-        })
+        self.peers.forward_read(leader, &address, request).await.map_err(|error| error.to_string())
     }
 
     async fn read_locally(&self, view: View, read: Read) -> Result<ForwardReadResponse, Refusal> {

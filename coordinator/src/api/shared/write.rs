@@ -204,14 +204,8 @@ impl Api {
             }
         }
         let Some(leader_endpoint) = self.address_of(leader) else { return TryOutcome::NotLeader };
-        let (index_before_request, _) = self.raft.state();
         match self.peers.forward_command(leader, &leader_endpoint.address, forwarded_command).await
         {
-            // The answer comes from an older state than this coordinator's. Before version 0.21.0,
-            // a restarted leader rejected commands before it had applied its log.
-            Ok(LeaderReply::Answer(answer)) if answer.index < index_before_request => {
-                TryOutcome::Unknown
-            }
             Ok(LeaderReply::Answer(answer)) => {
                 TryOutcome::Applied(answer.index, answer.into_outcome())
             }

@@ -222,7 +222,7 @@ impl Api {
         let state = self.fresh_state(/* min_index */ LogIndex(0)).await?;
         // Bind the request id to the public key in the CSR, so that a retry with another key counts
         // as a new request, and cannot use the consumed token.
-        let request_id = key_bound_request_id(&state, &request.request_id, &request.csr_der)?;
+        let request_id = key_bound_request_id(&request.request_id, &request.csr_der)?;
         check_token(&state, &presented_token, &request_id)?;
         let PresentedToken { id: token, secret_sha256 } = presented_token;
         // Sign the CSR and discard the certificate, so that an invalid CSR fails before it consumes

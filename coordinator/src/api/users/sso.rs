@@ -12,9 +12,8 @@ use crate::api::shared::refusal::Refusal;
 use bytes::Bytes;
 use tonic::Code;
 use yard_common::ErrorCode;
-use yard_common::id::{FeatureLevel, RequestId};
+use yard_common::id::RequestId;
 use yard_core::command::{Command, Reply, TokenScope};
-use yard_core::feature;
 use yard_core::portal::{LinkToken, PortalCommand, RoleSource, SignIn};
 use yard_core::state::State;
 use yard_proto::{convert, v1};
@@ -26,10 +25,6 @@ use yard_runtime::identity::{Token, TokenKind};
 const RESERVED_ACCOUNTS: &str = "root yard yard-portal yard-provider adm backup bin daemon \
     nobody operator sshd sync sys syslog www-data admin azureuser centos cloud-user debian \
     ec2-user rocky ubuntu";
-
-/// The feature level from which users are linked to accounts by SSO subject, and not by name.
-/// Budgets were introduced at the same level.
-const SUBJECT_LINKS_LEVEL: FeatureLevel = feature::BUDGETS;
 
 impl Api {
     pub(super) async fn sign_in_user(
@@ -70,7 +65,7 @@ impl Api {
             let name = &request.user;
             let message = format!(
                 "cannot link {name} by name, which users of the identity provider may be able to \
-                 choose; run `yard user sso {name}` with yard 0.11.0 or later, or call LinkSso"
+                 choose; run `yard user sso {name}`, or call LinkSso"
             );
             return Err(Refusal::new(Code::FailedPrecondition, ErrorCode::WrongState, message));
         }
@@ -104,13 +99,7 @@ impl Api {
             return Ok(v1::LinkSsoResponse { sso_subject, ..response });
         }
         let user = &state.principals[id];
-        // Below `SUBJECT_LINKS_LEVEL`, set the role source only for a user with an SSO subject.
-        // Otherwise an older coordinator would let any account with the same name sign in as that
-        // user.
-        let may_set_role_source =
-            state.feature_level >= SUBJECT_LINKS_LEVEL || user.sso_subject().is_some();
-        let has_role_source = user.sso.is_some();
-        if has_role_source && may_set_role_source {
+        if user.sso.is_some() {
             let command = Command::Portal(PortalCommand::SetSso(id, Some(role_source)));
             self.write_as_user(caller, &derived_request_id(&request.request_id)?, command).await?;
         }
@@ -151,8 +140,8 @@ fn requested_sso_subject(state: &State, request: &v1::LinkSsoRequest) -> Result<
     }
     let requested_issuer = Some(request.issuer.trim()).filter(|issuer| !issuer.is_empty());
     let issuer = requested_issuer.or(state.sso_issuer()).ok_or_else(|| {
-        let problem = "no connected portal reports one; start a portal of version 0.11.0 or later \
-                       with [oidc], or pass --issuer URL";
+        let problem =
+            "no connected portal reports one; start a portal with [oidc], or pass --issuer URL";
         Refusal::invalid("issuer", problem)
     })?;
     let is_url = issuer.starts_with("https://") || issuer.starts_with("http://");
@@ -187,11 +176,6 @@ fn sanitize_sign_in(
         grants: yard_convert::grants_from_proto(state, &valid_grants)?,
         link_token: request.link_token.as_ref().map(parse_link_token).transpose()?,
     };
-    // From `SUBJECT_LINKS_LEVEL` on, `State::apply` performs this check.
-    if state.feature_level < SUBJECT_LINKS_LEVEL {
-        let name_check = state.check_sign_in_name(&sign_in);
-        name_check.map_err(|rejection| Refusal::from_rejection(&rejection, state))?;
-    }
     let Some(problem) =
         sign_in.unix_login.as_deref().and_then(|login| unix_account_problem(state, login))
     else {

@@ -6,7 +6,6 @@ use crate::limits::RHYTHM_EXPECTED_AFTER_MS;
 use crate::probes::for_each_answer_within;
 use std::collections::BTreeSet;
 use std::time::Duration;
-use yard_common::capability;
 use yard_common::id::{AllocationId, TaskId};
 use yard_common::spec::JobSpec;
 use yard_common::state::NodeState;
@@ -37,7 +36,6 @@ const AWAITING_NEXT_PROBE: &str = "auto_resume has scheduled no restart, because
 /// A problem of a node that keeps `auto_resume` from restarting a hung attempt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum NodeObstacle {
-    OldAgent,
     Unreachable,
     Maintenance,
 }
@@ -142,14 +140,16 @@ fn rhythm_warning(hang: Option<&v1::Hang>, has_rhythm: bool) -> Option<&'static 
     })
 }
 
-/// A warning for each obstacle on the attempt's nodes. The temporary obstacles, unreachable nodes
-/// and maintenance, are reported only during a hang.
+/// A warning for each obstacle on the attempt's nodes. Obstacles are temporary, so they are
+/// reported only during a hang.
 fn node_warnings(state: &State, allocation: &Allocation, now_ms: u64) -> Vec<String> {
+    if allocation.hang.is_none() {
+        return Vec::new();
+    }
     let warning_about = |obstacle: NodeObstacle| {
         let assignments = allocation.assignments.iter().filter(|assignment| !assignment.is_over());
         let nodes = assignments.filter_map(|assignment| state.nodes.get(assignment.node));
         let affected_nodes = nodes.filter(|node| match obstacle {
-            NodeObstacle::OldAgent => !node.inventory.has_capability(capability::PROBE),
             NodeObstacle::Unreachable => {
                 node.state != NodeState::Up && !node.is_away_for_maintenance(now_ms)
             }
@@ -158,10 +158,7 @@ fn node_warnings(state: &State, allocation: &Allocation, now_ms: u64) -> Vec<Str
         let names: BTreeSet<String> = affected_nodes.map(|node| node.name.to_string()).collect();
         describe_obstacle(obstacle, &names)
     };
-    let mut obstacles = vec![NodeObstacle::OldAgent];
-    if allocation.hang.is_some() {
-        obstacles.extend([NodeObstacle::Unreachable, NodeObstacle::Maintenance]);
-    }
+    let obstacles = [NodeObstacle::Unreachable, NodeObstacle::Maintenance];
     obstacles.into_iter().filter_map(warning_about).collect()
 }
 
@@ -174,7 +171,6 @@ fn describe_obstacle(obstacle: NodeObstacle, node_names: &BTreeSet<String>) -> O
         other_count => format!("node {first} (and {other_count} more)"),
     };
     let reason = match obstacle {
-        NodeObstacle::OldAgent => "has an agent older than 0.15.0; upgrade the agent".to_string(),
         NodeObstacle::Unreachable => format!("is unreachable; see `yard node show {first}`"),
         NodeObstacle::Maintenance => format!("is in maintenance; see `yard node show {first}`"),
     };
@@ -208,9 +204,9 @@ mod tests {
 
     #[test]
     fn obstacle_names_its_node() {
-        assert_eq!(describe_obstacle(NodeObstacle::OldAgent, &BTreeSet::new()), None);
+        assert_eq!(describe_obstacle(NodeObstacle::Unreachable, &BTreeSet::new()), None);
         let names = BTreeSet::from(["n2".to_string(), "n3".to_string()]);
-        let warning = describe_obstacle(NodeObstacle::OldAgent, &names).unwrap();
-        assert!(warning.contains("node n2 (and 1 more) has an agent older"), "{warning}");
+        let warning = describe_obstacle(NodeObstacle::Unreachable, &names).unwrap();
+        assert!(warning.contains("node n2 (and 1 more) is unreachable"), "{warning}");
     }
 }

@@ -18,7 +18,6 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 use yard_common::id::AllocationId;
-use yard_core::feature;
 use yard_core::state::{Allocation, State};
 
 /// How often the attempts are checked for rounds that are due.
@@ -61,9 +60,6 @@ fn take_due_attempts(
 ) -> Vec<WatchedAttempt> {
     let (_, state) = coordinator.raft.state();
     let Some(now_ms) = coordinator.raft.leader_cluster_ms() else { return Vec::new() };
-    if state.feature_level < feature::AUTO_RESUME {
-        return Vec::new();
-    }
     let mut suspects = BTreeSet::new();
     coordinator.sessions.for_each_node_facts(|_, details| {
         suspects.extend(details.suspects.iter().map(|suspect| AllocationId(suspect.allocation_id)));

@@ -10,7 +10,6 @@ use yard_common::spec::JobSpec;
 use yard_common::spec::policy::Stall;
 use yard_common::state::NodeState;
 use yard_core::command::{Actor, Command};
-use yard_core::feature;
 use yard_core::job::CompiledJob;
 use yard_core::limits::EVIDENCE_BYTES_MAX;
 use yard_core::state::{Allocation, State};
@@ -142,9 +141,8 @@ impl WatchedAttempt {
             self.watch.as_ref()?.pace()?;
         let job = state.jobs.get(self.job)?;
         let record = job.resume_record(self.task);
-        let is_stored = self.attempt.auto_resumes
-            && state.feature_level >= feature::RESUME_RULES
-            && (job.compiled.array.is_none() || record.is_some());
+        let is_stored =
+            self.attempt.auto_resumes && (job.compiled.array.is_none() || record.is_some());
         let has_grown = |new_ms: u64, known_ms: u64| new_ms / 3 * 2 > known_ms.max(PACE_NOISE_MS);
         let is_new = record.and_then(|record| record.pace).is_none_or(|known| {
             has_grown(interval_ms, known.interval_ms)
@@ -238,8 +236,7 @@ fn commands_for_verdict(
         step: hang.step,
         culprit: culprit.and_then(|culprit| stored_culprit(&state, allocation, culprit)),
         restart_at_ms: hang.restart_at_ms,
-        uncertain_marker: (!hang.is_certain && state.feature_level >= feature::RESUME_RULES)
-            .then_some(true),
+        uncertain_marker: (!hang.is_certain).then_some(true),
     };
     let may_update = watched.last_proposed_at_ms + UPDATE_INTERVAL_MS_MIN <= now_ms;
     let should_report = committed_hang

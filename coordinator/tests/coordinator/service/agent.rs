@@ -57,7 +57,7 @@ pub(crate) fn default_inventory(name: &str) -> Inventory {
         devices: Vec::new(),
         labels: Vec::new(),
         address: format!("{name}.lan"),
-        version: "0.1.0".into(),
+        version: env!("CARGO_PKG_VERSION").into(),
         conditions: Vec::new(),
         completed_health_check_number: 0,
         setup: None,
@@ -81,19 +81,7 @@ pub(crate) async fn join_with_key(
     cluster: &TestCluster,
     token: &Token,
     name: &str,
-    key_and_request_id: (KeyWithCsr, bytes::Bytes),
-) -> Result<FakeAgent, Status> {
-    let inventory_payload = default_inventory(name).to_payload().unwrap();
-    join_with_inventory(cluster, token, name, key_and_request_id, inventory_payload).await
-}
-
-/// Like [`join_with_key`], but sends the given encoded inventory.
-pub(crate) async fn join_with_inventory(
-    cluster: &TestCluster,
-    token: &Token,
-    name: &str,
     (key, request_id): (KeyWithCsr, bytes::Bytes),
-    inventory_payload: bytes::Bytes,
 ) -> Result<FakeAgent, Status> {
     let (channel, tls) = cluster.anonymous_channel();
     let request = internal::JoinRequest {
@@ -102,7 +90,7 @@ pub(crate) async fn join_with_inventory(
         token_secret: Some(token.secret.reveal().to_string().into()),
         csr_der: key.der().to_vec().into(),
         name: name.into(),
-        inventory: inventory_payload,
+        inventory: default_inventory(name).to_payload().unwrap(),
     };
     let response = AgentServiceClient::new(channel).join(request).await?.into_inner();
     let certificate = &response.certificate.unwrap().chain_der[0];
@@ -179,10 +167,10 @@ impl FakeAgent {
             fence: self.fence.to_payload().unwrap(),
             held_lease_id: Some(self.lease_id.0),
             sent_batch_count: 0,
-            agent_version: "0.1.0".into(),
+            agent_version: env!("CARGO_PKG_VERSION").into(),
             setup: Some(known_setup.to_proto()),
             relay_member_id: None,
-            reads_packed_gang: false,
+            reads_packed_gang: true,
             full_inventory: None,
             unabridged_inventory: None,
             previous_stream_error: String::new(),

@@ -1,17 +1,17 @@
 //! The feature level: which coordinators prevent raising it, which coordinators may join once it is
 //! raised, and which errors users get.
 
-use crate::service::agent::{FakeAgent, default_inventory};
+use crate::service::agent::FakeAgent;
 use crate::service::cluster::{TEST_TIMEOUT, TestCluster, request_id};
 use crate::service::members::{create_coordinator_token, send_join_request};
 use tokio::time::timeout;
 use tonic::Code;
-use yard_common::id::{FeatureLevel, NodeId};
+use yard_common::id::FeatureLevel;
 use yard_coordinator::BuildInfo;
-use yard_core::command::{Capability, Command, NodeCommand, required_level};
+use yard_core::feature;
 use yard_proto::convert::error::ErrorStatus;
+use yard_proto::internal::coordinator_message::Payload as ToAgent;
 use yard_proto::v1;
-use yard_proto::v1::volume_service_client::VolumeServiceClient;
 use yard_runtime::identity::KeyWithCsr;
 
 /// The feature level at which clusters of this version start.
@@ -99,63 +99,36 @@ async fn raised_level_rejects_older_coordinators_at_join_and_at_restart() {
     assert!(temp_dir.path().exists());
 }
 
+/// A cluster of this version that has not been raised since the last release.
+async fn start_at_lowest_level() -> TestCluster {
+    let build = BuildInfo { feature_level_max: feature::FEATURE_LEVEL_MIN, ..BuildInfo::CURRENT };
+    TestCluster::start_with_build(build).await.restart().await
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn agent_capabilities_are_stored_only_once_the_feature_level_allows_it() {
-    let capability =
-        Capability { name: "launch".into(), details: "".into(), unavailable_reason: None };
-    let capabilities = Some(Box::from([capability]));
-    let mut inventory = default_inventory("n1");
-    inventory.capabilities = capabilities.clone();
-    let update = NodeCommand::UpdateInventory { node: NodeId(0), inventory };
-    let required_feature_level = required_level(&Command::Node(update)).0;
-    let earlier_build = BuildInfo {
-        feature_level_max: FeatureLevel(required_feature_level - 1),
-        ..BuildInfo::CURRENT
-    };
-    // The restart upgrades to the current version, but the cluster keeps its earlier level.
-    let cluster = TestCluster::start_with_build(earlier_build).await.restart().await;
-    let mut agent = FakeAgent::join_and_keep_alive(&cluster, "n1").await;
-    agent.inventory.capabilities = capabilities.clone();
+async fn connected_agent_receives_the_raised_level() {
+    let cluster = start_at_lowest_level().await;
+    let agent = FakeAgent::join_and_keep_alive(&cluster, "n1").await;
     let mut stream = agent.connect(&cluster).await;
+    assert_eq!(stream.expect_welcome().await.feature_level, feature::FEATURE_LEVEL_MIN.0);
     stream.ping(&agent).await;
-    let node = agent.node;
-    let stored_capabilities = || {
-        let (_, state) = cluster.handle.raft().state();
-        state.nodes[node].inventory.capabilities.clone()
-    };
-    assert_eq!(stored_capabilities(), None);
-    cluster
-        .admin()
-        .cluster
-        .raise_feature_level(raise_request(required_feature_level))
-        .await
-        .unwrap();
-    let wait_until_stored = async {
-        while stored_capabilities() != capabilities {
-            stream.ping(&agent).await;
+    let level = feature::FEATURE_LEVEL_MIN.0 + 1;
+    cluster.admin().cluster.raise_feature_level(raise_request(level)).await.unwrap();
+    loop {
+        if let ToAgent::Setup(setup) = stream.receive().await.unwrap() {
+            assert_eq!(setup.feature_level, level);
+            break;
         }
-    };
-    timeout(TEST_TIMEOUT, wait_until_stored).await.unwrap();
+    }
     drop(stream);
     cluster.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn errors_name_the_feature_level_that_a_request_needs() {
-    let level_zero_build = BuildInfo { feature_level_max: FeatureLevel(0), ..BuildInfo::CURRENT };
-    // The restart upgrades to the current version, but the cluster stays at level 0.
-    let cluster = TestCluster::start_with_build(level_zero_build).await.restart().await;
-    let mut admin = cluster.admin();
-    // An underscore in a job's name needs feature level 1.
-    let error = admin.submit("name: train_v2\ncommand: a").await.unwrap_err();
-    assert!(error.message().contains("needs feature level 1"), "{error}");
-    let request = v1::CreateVolumeRequest {
-        request_id: request_id(),
-        workspace: "default".into(),
-        name: "sets".into(),
-        definition: "{kind: nfs, source: 'nas:/sets'}".into(),
-    };
-    let error = VolumeServiceClient::new(admin.channel).create(request).await.unwrap_err();
-    assert!(error.message().contains("needs feature level 5"), "{error}");
+    let cluster = start_at_lowest_level().await;
+    let error = cluster.admin().submit("command: a\nskip_checks: [arguments]").await.unwrap_err();
+    let expected_text = format!("needs feature level {}", feature::VERIFIED_RESULTS);
+    assert!(error.message().contains(&expected_text), "{error}");
     cluster.stop().await;
 }

@@ -17,6 +17,7 @@ use yard_core::agent::{AssignmentId, ChainLink, Exit, Report, ReportKind};
 use yard_core::command::SetupId;
 use yard_core::launch::LaunchSpec;
 use yard_core::lease::{Renewal, RenewalAck, RenewalRefusal};
+use yard_proto::internal::PackedGang;
 use yard_proto::internal::RenewRequest;
 use yard_proto::internal::renew_response::Answer;
 use yard_proto::v1;
@@ -44,10 +45,8 @@ async fn submitted_job_reaches_the_agent_and_succeeds() {
         (assignment_detail.job_name.as_str(), assignment_detail.owner.as_str()),
         ("hello", "ada")
     );
-    assert_eq!(
-        (assignment_detail.workspace.as_str(), assignment_detail.gang.len()),
-        ("default", 1)
-    );
+    let gang: PackedGang = prost::Message::decode(&*assignment_detail.packed_gang).unwrap();
+    assert_eq!((assignment_detail.workspace.as_str(), gang.nodes.len()), ("default", 1));
     let launch = LaunchSpec::from_payload(&assignment_detail.launch_spec).unwrap();
     assert_eq!((launch.workdir.as_deref(), &*launch.env[0].value), (Some("/srv"), "0.1"));
     assert!(
@@ -601,5 +600,26 @@ async fn no_lease_is_renewed_while_a_membership_change_is_not_applied() {
     }
     let Answer::Refusal(refusal) = agent.renew(&cluster, lease_id).await else { panic!("acked") };
     assert_eq!(RenewalRefusal::from_payload(&refusal).unwrap(), RenewalRefusal::MembershipChanging);
+    cluster.stop().await;
+}
+
+#[tokio::test]
+async fn job_with_auto_resume_and_no_checkpoint_gets_a_warning() {
+    let cluster = TestCluster::start().await;
+    let mut admin = cluster.admin();
+    for (fields, is_warned) in [("", true), ("time_limit: 10m", false), ("array: 0-1", false)] {
+        let job = admin.submit(&format!("command: a\nauto_resume: true\n{fields}")).await.unwrap();
+        let has_warning = job.warnings.iter().any(|warning| warning.field == "auto_resume");
+        assert_eq!(has_warning, is_warned, "{fields}: {:?}", job.warnings);
+    }
+    cluster.stop().await;
+}
+
+#[tokio::test]
+async fn managed_checkpoints_of_a_new_job_are_hashed_in_chunks() {
+    let cluster = TestCluster::start().await;
+    let job = cluster.admin().submit("command: a\ncheckpoint: {mode: published}").await.unwrap();
+    let (_, state) = cluster.handle.raft().state();
+    assert!(state.jobs[yard_common::id::JobId(job.job_id)].compiled.has_chunked_checkpoints());
     cluster.stop().await;
 }

@@ -1,7 +1,6 @@
 //! `FileService`: lists a tree, or reads many files, in one call. The files come from the same
-//! source (a node, a stored copy or a checkpoint) as in the calls for a single path. If that source
-//! cannot serve batches, as with an older agent, the coordinator makes one call per path instead:
-//! see `one_by_one`.
+//! source (a node, a stored copy or a checkpoint) as in the calls for a single path. For the root
+//! of a job's outputs, the coordinator makes one call per path instead: see `one_by_one`.
 
 use super::checkpoint::CheckpointFiles;
 use super::targets::FileTarget;
@@ -16,7 +15,6 @@ use crate::sessions::ResponseStream;
 use futures_util::{StreamExt, stream};
 use yard_common::id::JobId;
 use yard_common::limits::{FILE_BATCH_LEN_MAX, FILE_PATH_BYTES_MAX};
-use yard_core::command::capability;
 use yard_proto::internal::agent_data_message::Payload as AgentPayload;
 use yard_proto::internal::{FileBatchRequest, ListDirectoryRequest, coordinator_data_message};
 use yard_proto::v1;
@@ -142,10 +140,7 @@ impl Api {
         Ok(match self.stored_copy_for(view, &target, location) {
             _ if is_root_of_all_outputs => Source::OneByOne,
             Some(StoredCopy { path, is_node_gone: true }) => Source::Stored(path),
-            copy if target.all_agents_have(&view.state, capability::FILE_BATCHES) => {
-                Source::Node(Box::new(target), copy.map(|copy| copy.path))
-            }
-            Some(_) | None => Source::OneByOne,
+            copy => Source::Node(Box::new(target), copy.map(|copy| copy.path)),
         })
     }
 

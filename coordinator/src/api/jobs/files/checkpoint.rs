@@ -73,8 +73,7 @@ impl Api {
         let Some(name) = checkpoint_name_in(job, output_name) else { return Ok(None) };
         view.check_may_access_files(job)?;
         if !place.node.is_empty() {
-            let problem = "a checkpoint has the files of all nodes; name no node, and use a client \
-                           of version 0.13 or later";
+            let problem = "a checkpoint has the files of all nodes; name no node";
             return Err(Refusal::invalid("place.node", problem));
         }
         let task = TaskId { job: job_id, index: task_position(job, place.task, place.task_index)? };

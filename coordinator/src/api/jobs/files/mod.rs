@@ -164,10 +164,6 @@ impl Api {
             }
             copy => copy.filter(|_| !follow),
         };
-        // Every agent can read a file, but an older one cannot follow it.
-        if follow {
-            target.check_agent_supports_files(&view.state)?;
-        }
         let (assignment, volume) = target.request_fields();
         let root = location.root;
         let path = location.path;

@@ -1,6 +1,6 @@
 //! Answers the batched calls of `FileService` with a separate request for each directory page or
-//! file. This is needed for older agents, which cannot send batches, and for the root directory of
-//! a job's outputs, which no single source can serve.
+//! file. This is needed for the root directory of a job's outputs, which no single source can
+//! serve.
 
 use crate::api::Api;
 use crate::api::shared::read::View;

@@ -7,6 +7,7 @@ use crate::api::jobs::task_position;
 use crate::api::shared::attempt_location::assignment_on_node;
 use crate::api::shared::read::View;
 use crate::api::shared::refusal::Refusal;
+use crate::api::volumes::usage::mounts_volume;
 use crate::lost_nodes::is_removed;
 use crate::secrets;
 use crate::sessions::{AgentResponseStream, ResponseStream, call_agent_streaming};
@@ -54,32 +55,6 @@ impl FileTarget {
             FileLocation::Attempt(_, assignment) => Some((*self.nodes.first()?, assignment)),
             FileLocation::Volume(_) => None,
         }
-    }
-
-    /// Refuses a node whose agent lacks the `FILES` capability. Such an older agent would
-    /// misinterpret a request to follow or write files.
-    pub(crate) fn check_agent_supports_files(&self, state: &State) -> Result<(), Refusal> {
-        let node = self.nodes.first().and_then(|node| state.nodes.get(*node));
-        let Some(node) = node.filter(|node| !node.inventory.has_capability(capability::FILES))
-        else {
-            return Ok(());
-        };
-        let message = format!(
-            "the agent of {} does not report this capability: upgrade it (below feature \
-             level 4, also run `yard cluster raise-level`)",
-            node.name
-        );
-        Err(Refusal::new(Code::FailedPrecondition, ErrorCode::NotInThisVersion, message))
-    }
-
-    /// Whether the agents of all nodes that a request may be sent to have a capability.
-    pub(crate) fn all_agents_have(&self, state: &State, capability_name: &str) -> bool {
-        self.nodes.iter().take(NODE_TRIES_MAX).all(|node| {
-            state
-                .nodes
-                .get(*node)
-                .is_some_and(|node| node.inventory.has_capability(capability_name))
-        })
     }
 
     /// The job, if the files belong to an attempt.
@@ -148,8 +123,8 @@ impl Api {
         self.check_not_archived(view, place.job_id).await?;
         let (id, job) = view.job(place.job_id)?;
         view.check_may_access_files(job)?;
-        // Older clients send only `task_index`. It is used if `task` is absent. For the outputs of
-        // a batch scoring job, the default task is the one that has the merged results.
+        // `task_index` is used if `task` is absent. For the outputs of a batch scoring job, the
+        // default task is the one that has the merged results.
         let is_output_of_default_task =
             place.root() == v1::FileRoot::Output && place.task_index == 0;
         let results_task = job.batch_results_task().filter(|_| is_output_of_default_task);
@@ -262,7 +237,7 @@ fn choose_volume_nodes(
     if let Some(name) = required_node {
         let node = yard_convert::node_id(state, name)?;
         let is_usable_server =
-            file_server_name.as_deref() == Some(name) && accepts_file_requests(state, node);
+            file_server_name.as_deref() == Some(name) && state.nodes[node].state == NodeState::Up;
         nodes = Vec::from_iter((is_usable_server || nodes.contains(&node)).then_some(node));
     }
     let Some(first_node) = nodes.first().copied() else {
@@ -285,14 +260,6 @@ fn choose_volume_nodes(
     Ok((nodes, resolve_mount_on_node(state, spec, first_node)))
 }
 
-/// Whether a node is up, and its agent supports file requests.
-fn accepts_file_requests(state: &State, id: NodeId) -> bool {
-    let node = state.nodes.get(id);
-    node.is_some_and(|node| {
-        node.state == NodeState::Up && node.inventory.has_capability(capability::FILES)
-    })
-}
-
 /// The nodes that can mount a volume. Nodes whose jobs use the volume come first, since it is
 /// already mounted there. The others follow in a stable hash order, so that repeated requests can
 /// reuse a temporary mount.
@@ -303,16 +270,13 @@ fn nodes_that_can_mount(
     spec: &MountSpec,
 ) -> Vec<NodeId> {
     let required_capability = capability::for_mount_kind(&spec.kind);
-    // The text with which a job's JSON spec refers to the volume. A substring match avoids parsing
-    // each spec.
-    let spec_fragment = format!("\"name\":\"{volume_name}\"");
     let allocations_using_volume = state.allocations.iter().filter(|(_, allocation)| {
         let job = state.jobs.get(allocation.job).filter(|job| job.workspace == workspace);
         job.is_some_and(|job| {
             let mut capabilities =
                 job.compiled.shape.selector.required_capabilities.iter().flatten();
             capabilities.any(|job_capability| *job_capability == required_capability)
-                && job.spec.contains(&spec_fragment)
+                && mounts_volume(job, volume_name)
         })
     });
     let assignments = allocations_using_volume.flat_map(|(_, allocation)| &allocation.assignments);
@@ -325,8 +289,7 @@ fn nodes_that_can_mount(
     let candidates = candidates.filter(|(_, node)| {
         node.state == NodeState::Up && node.inventory.has_capability(&required_capability)
     });
-    let candidates = candidates.map(|(id, _)| id).filter(|id| accepts_file_requests(state, *id));
-    let mut nodes: Vec<NodeId> = candidates.collect();
+    let mut nodes: Vec<NodeId> = candidates.map(|(id, _)| id).collect();
     nodes.sort_by_key(sort_key);
     nodes
 }

@@ -32,7 +32,6 @@ impl Api {
         };
         let view = self.view(caller, None).await?;
         let target = self.resolve_file_target(&view, &target_directory).await?;
-        target.check_agent_supports_files(&view.state)?;
         let job = target.job();
         let required_role = view.role_for_files(&target_directory)?;
         if let Some((job_id, (_, assignment))) = job.zip(target.node_and_assignment()) {

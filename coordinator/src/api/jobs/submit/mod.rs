@@ -4,9 +4,7 @@
 mod default_workspace;
 mod image_defaults;
 mod input_binding;
-mod old_agents;
 mod outdated_names;
-mod parameter_types;
 mod prices;
 mod quota_warning;
 mod repeated_trials;
@@ -39,9 +37,8 @@ use yard_common::spec::each::Each;
 use yard_common::spec::run::{InheritEnv, Launch};
 use yard_common::spec::{Draft, JobSpec};
 use yard_convert::ToProto;
-use yard_core::command::{Actor, Command, JobCommand, JobSubmission, Reply, Role};
+use yard_core::command::{Actor, Command, JobCommand, JobSubmission, Reply, Role, capability};
 use yard_core::compile::{CompileContext, compile};
-use yard_core::feature;
 use yard_core::job::{CodeRef, SubmittedSecret};
 use yard_core::job::{IsolationClass, IsolationPolicy};
 use yard_core::launch::{self, DataSources};
@@ -117,8 +114,8 @@ impl ParsedJob {
         }
         if spec.inherit_env != InheritEnv::NONE {
             let problem = "the field names environment variables of the submitting host: \
-                           the client reads them and sends them in env, as `yard submit` of \
-                           this version does; upgrade yard, or set them in env";
+                           the client reads them and sends them in env, as `yard submit` \
+                           does; or set them in env";
             return Err(Refusal::invalid("inherit_env", problem));
         }
         check_outputs(&spec)?;
@@ -213,7 +210,7 @@ impl Api {
         parsed: &ParsedJob,
     ) -> Result<SubmitResponse, Refusal> {
         let (view, submission) = self.resolve_job_with_refresh(caller, parsed).await?;
-        self.ensure_job_code_stored(&view.state, view.user, parsed).await?;
+        self.ensure_job_code_stored(view.user, parsed).await?;
         if view.state.check_new_job_quota(view.user, &submission).is_err() {
             // The job seems to exceed a quota. Confirm that on a fresh state and refuse the job
             // here: `State::apply` would reject it only after its spec was replicated to all
@@ -269,7 +266,7 @@ impl Api {
         let view = self.view(caller, None).await?;
         let (job_id, job) = view.job(job_id)?;
         let submission = self.resolve_job(&view, job.owner, parsed)?;
-        self.ensure_job_code_stored(&view.state, job.owner, parsed).await?;
+        self.ensure_job_code_stored(job.owner, parsed).await?;
         let response = submit_response(&view.state, job.owner, &submission, parsed);
         let command =
             JobCommand::Replace { job: job_id, revision, replacement: Box::new(submission) };
@@ -409,19 +406,15 @@ impl Api {
     /// Ensures that a job's code, if it has any, is replicated before the job is committed.
     async fn ensure_job_code_stored(
         &self,
-        state: &State,
         owner: PrincipalId,
         parsed: &ParsedJob,
     ) -> Result<(), Refusal> {
         match &parsed.code {
-            // Below this feature level, some coordinators may be unable to store code.
-            // `State::apply` rejects the job anyway.
-            Some(_) if state.feature_level < feature::JOB_DATA => Ok(()),
             Some(code) => self.ensure_code_replicated(owner, code).await,
             None if parsed.spec.code.is_none() => Ok(()),
             None => {
-                let problem = "the job's code was not uploaded: upgrade yard, which uploads it; or \
-                     remove the field";
+                let problem = "the job's code was not uploaded: upload it first, as `yard submit` \
+                               does; or remove the field";
                 Err(Refusal::invalid("code", problem))
             }
         }
@@ -456,9 +449,6 @@ impl Api {
         let spec = &parsed.spec;
         volumes::check_mounts(spec, &self.inline_mount_rules)
             .map_err(|(field, problem)| Refusal::invalid(&field, &problem))?;
-        super::managed_checkpoint_advice::check_feature_level(spec, state.feature_level)?;
-        parameter_types::check_feature_level(spec, state.feature_level)?;
-        spec_checks::check_annotations_are_supported(spec, state.feature_level)?;
         spec_checks::check_newest_fields_are_supported(spec, state.feature_level)?;
         let (workspace, queue, pool) = resolve_workspace_queue_and_pool(view, parsed)?;
         let pool_image = state.default_image(pool, queue);
@@ -498,7 +488,10 @@ impl Api {
         if yard_core::resume::follows_queue_default(spec) {
             compiled.auto_resume_marker = state.queues[queue].settings.policy().auto_resume_marker;
         }
-        compiled = old_agents::avoid_old_agents_if_possible(state, queue, spec, compiled);
+        if compiled.has_managed_checkpoints() {
+            // This requirement records that the job's large files are hashed in chunks.
+            compiled.require_capability(capability::CHECKPOINT_CHUNKS);
+        }
         let has_explicit_isolation = parsed.draft.has_explicit_isolation();
         if !has_explicit_isolation {
             compiled.isolation.class = state.default_isolation(pool, queue);
@@ -528,10 +521,11 @@ impl Api {
         let mut response = submit_response(&view.state, view.user, &submission, &parsed);
         response.resolved_spec =
             parsed.draft.resolved_yaml(&parsed.spec.with_confidential_hidden());
+        let capacity_warning = unsatisfiable::capacity_warning(&view.state, &submission);
         let Some(plan) = self.plan_job(&view, submission).await? else { return Ok(response) };
         response.plan = Some(plan.message);
         if let Some(warning) = unsatisfiable::dry_run_warning(&plan.state, &plan.explanation) {
-            replace_capacity_warning(&mut response.warnings, warning);
+            replace_capacity_warning(&mut response.warnings, capacity_warning.as_ref(), warning);
         }
         Ok(response)
     }
@@ -539,11 +533,12 @@ impl Api {
 
 /// Puts first a dry run's warning that the job can never start. It replaces the less precise one of
 /// [`unsatisfiable::capacity_warning`].
-fn replace_capacity_warning(warnings: &mut Vec<Warning>, warning: Warning) {
-    // Only the capacity warning is about the job as a whole, about a role, or about `spot`.
-    let is_about_capacity =
-        |field: &str| matches!(field, "" | "spot") || field.starts_with("roles.");
-    warnings.retain(|existing_warning| !is_about_capacity(&existing_warning.field));
+fn replace_capacity_warning(
+    warnings: &mut Vec<Warning>,
+    capacity_warning: Option<&Warning>,
+    warning: Warning,
+) {
+    warnings.retain(|other| Some(other) != capacity_warning);
     warnings.insert(0, warning);
 }
 
@@ -668,7 +663,6 @@ fn spec_warnings(state: &State, submission: &JobSubmission, spec: &JobSpec) -> V
         warnings.push(Warning { field, message: message.into(), fix: fix.into() });
     }
     warnings.extend(crate::api::volumes::checkpoint_warnings(state, submission.workspace, spec));
-    warnings.extend(old_agents::hang_restart_warning(state, submission));
     warnings.extend(resume_without_checkpoint_warning(spec));
     warnings.extend(secret_in_env_warning(spec));
     warnings.extend(repeated_trials::warning(state, submission, spec));
@@ -735,12 +729,17 @@ mod tests {
             message: message.into(),
             fix: String::new(),
         };
-        let unrelated_warnings = ["env", "auto_resume", "search.samples", "outputs.model", "quota"]
+        let unrelated_warnings = ["env", "auto_resume", "search.samples", "roles.ps", "quota"]
             .map(|field| warning(field, "unrelated"));
         for capacity_field in ["", "roles.trainer", "spot"] {
-            let mut warnings = vec![warning(capacity_field, "too few nodes")];
+            let capacity = warning(capacity_field, "too few nodes");
+            let mut warnings = vec![capacity.clone()];
             warnings.extend_from_slice(&unrelated_warnings);
-            replace_capacity_warning(&mut warnings, warning("", "can never start"));
+            replace_capacity_warning(
+                &mut warnings,
+                Some(&capacity),
+                warning("", "can never start"),
+            );
             assert_eq!(warnings[0].message, "can never start");
             assert_eq!(warnings[1..], unrelated_warnings);
         }

@@ -19,23 +19,6 @@ pub(super) fn check_no_hidden_placeholder(spec: &JobSpec) -> Result<(), Refusal>
     Err(Refusal::invalid(&field, &problem))
 }
 
-/// Refuses annotations while the cluster may have coordinators that cannot read them. Annotations
-/// were added at the same feature level as job steps.
-pub(super) fn check_annotations_are_supported(
-    spec: &JobSpec,
-    level: FeatureLevel,
-) -> Result<(), Refusal> {
-    if spec.annotations.is_empty() || level >= feature::STEPS {
-        return Ok(());
-    }
-    let problem = format!(
-        "annotations need feature level {}, but the cluster is at level {level}; upgrade all \
-         coordinators, then run `yard cluster raise-level`",
-        feature::STEPS
-    );
-    Err(Refusal::invalid("annotations", &problem))
-}
-
 /// Refuses the fields of the newest feature level while the cluster may have coordinators that
 /// cannot read them.
 pub(super) fn check_newest_fields_are_supported(

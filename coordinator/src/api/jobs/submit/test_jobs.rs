@@ -2,8 +2,7 @@
 //! (docs/adr/deploy.md). A test job reserves no CPUs and no memory, so it also starts on a full
 //! node.
 //!
-//! A label marks it, because the client during an upgrade may be older than the coordinator. The
-//! state needs nothing new: it has always accepted a request for zero.
+//! A label marks it. In the state, it is an ordinary job that requests zero.
 //!
 //! **Invariant.** The label has no effect unless an administrator of the cluster submits the job.
 //! An administrator can lift any quota anyway.
