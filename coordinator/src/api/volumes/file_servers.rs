@@ -288,7 +288,7 @@ fn jobs_per_file_server(state: &State, servers: &[FileServer]) -> Vec<Vec<JobId>
                     .reachability_capability
                     .as_ref()
                     .is_some_and(|capability| required_capabilities.contains(capability))
-                && mounts_volume(job, server.name);
+                && mounts_volume(job, &server.name);
             if is_mounted_by_job {
                 jobs.push(id);
             }
