@@ -17,6 +17,7 @@ use yard_agent_base::paths::Paths;
 use yard_agent_base::shim_dir::{
     CAPTURED_PART_FILE, LAST_CAPTURE_FILE, LAST_SAVE_FILE, SHIM_INPUT_FILE, SNAPSHOT_PLAN_FILE,
 };
+use yard_agent_base::subprogram::Subprogram;
 use yard_agent_base::task_files::open_for_appending;
 use yard_agent_shim::checkpoints::managed::{self, Directories, Request, Scope, Survey};
 use yard_agent_shim::checkpoints::snapshot::{SnapshotRequest, name_of};
@@ -26,7 +27,6 @@ use yard_common::id::NodeId;
 use yard_common::limits::CHECKPOINT_NOTE_PREFIX;
 use yard_core::agent::AssignmentId;
 use yard_core::checkpoints::ReportedCheckpoint;
-use yard_core::feature;
 
 /// The checkpoint directory of one assignment. With `checkpoint.mode: published`, the save and
 /// restore directories are subdirectories of it. Otherwise all three are the same directory.
@@ -128,12 +128,10 @@ impl CheckpointDirectory {
         let _ = file.and_then(|file| file.set_modified(SystemTime::now()));
     }
 
-    /// Whether the job has only a `checkpoint.format`, and the cluster accepts the events of
+    /// Whether the job has only a `checkpoint.format`, and so may cause the events of
     /// [`super::late_files`].
     pub(crate) fn may_have_late_files(&self) -> bool {
-        self.format.is_some()
-            && self.first_snapshot_name.is_none()
-            && self.shim_input.assignment.feature_level >= feature::SNAPSHOTS
+        self.format.is_some() && self.first_snapshot_name.is_none()
     }
 
     /// Whether large files are hashed in chunks, because all who may read them can verify those.
@@ -141,7 +139,6 @@ impl CheckpointDirectory {
         let assignment = &self.shim_input.assignment;
         let settings = assignment.launch.as_ref().and_then(|launch| launch.managed_checkpoints());
         settings.is_some_and(|settings| settings.may_use_chunks)
-            && assignment.feature_level >= feature::LARGE_CHECKPOINTS
     }
 
     /// Whether this is the first of several nodes.
@@ -262,11 +259,10 @@ impl ArchiveProcess {
     ) -> io::Result<ArchiveProcess> {
         let settings = &shim_input.settings;
         let login = shim_input.assignment.login.as_deref().unwrap_or_default();
-        let mut command = Command::new(agent_executable);
-        command
-            .arg("checkpoint-archive")
-            .arg(encode_account_argument(login, &settings.dropped_groups));
-        command.current_dir("/").env_clear().kill_on_drop(true);
+        let account = encode_account_argument(login, &settings.dropped_groups);
+        let mut command =
+            Command::from(Subprogram::CheckpointArchive { account }.command(agent_executable));
+        command.kill_on_drop(true);
         command.stdin(Stdio::piped()).stdout(Stdio::piped());
         command
             .stderr(archive.map(File::try_clone).transpose()?.map_or(Stdio::null(), Stdio::from));

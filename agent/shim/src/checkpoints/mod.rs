@@ -120,10 +120,6 @@ pub(crate) struct CheckpointFilesInput {
     #[n(18)]
     #[cbor(default)]
     pub(crate) has_resume_arguments: bool,
-    /// Whether the shim handles [`ResumeChoice::deferred_failure`]. An older one would ignore it.
-    #[n(19)]
-    #[cbor(default)]
-    pub(crate) can_defer_failure: bool,
 }
 
 /// The result of the `resume` subcommand.
@@ -189,30 +185,31 @@ fn checkpoint_may_exist((uri, _): &CheckpointLocation) -> bool {
         || !std::fs::metadata(&**uri).is_err_and(|error| error.kind() == ErrorKind::NotFound)
 }
 
-/// Runs the program with the arguments after its name. Reads its `CheckpointFilesInput` from
-/// standard input.
+/// Runs the subcommand `watch`, which reads its `CheckpointFilesInput` from standard input.
 #[must_use]
-pub fn main(mut arguments: impl Iterator<Item = String>) -> ExitCode {
-    let subcommand = arguments.next();
-    if let (Some("restore"), Some(shim_dir)) = (subcommand.as_deref(), arguments.next()) {
-        return restore_snapshot(Path::new(&shim_dir), arguments.next());
+pub fn watch_main() -> ExitCode {
+    match read_request() {
+        Ok((input, _)) => watch::run(&input),
+        Err(error) => report_failure(&format!("cannot read the request: {error}").into()),
     }
-    let failure = match (subcommand.as_deref(), read_request::<CheckpointFilesInput>()) {
-        (Some("watch"), Ok((input, _))) => return watch::run(&input),
-        (Some("resume"), Ok((input, mut response_writer))) => {
-            let result = resume::choose_and_prepare(&input).and_then(|choice| {
-                let line =
-                    serde_json::to_string(&choice).expect("strings and numbers serialize to JSON");
-                response_writer
-                    .write_line(&line)
-                    .map_err(|error| format!("cannot store the result: {error}").into())
-            });
-            let Err(failure) = result else { return ExitCode::SUCCESS };
-            failure
-        }
-        // `INPUT` stands for the encoded `CheckpointFilesInput`.
-        _ => "usage: checkpoint-files resume|watch < INPUT".to_string().into(),
+}
+
+/// Runs the subcommand `resume`, which replaces the `CheckpointFilesInput` in its standard input
+/// with its choice.
+#[must_use]
+pub fn resume_main() -> ExitCode {
+    let choose = || -> Result<(), resume::ResumeFailure> {
+        let (input, mut response_writer) =
+            read_request().map_err(|error| format!("cannot read the request: {error}"))?;
+        let choice = resume::choose_and_prepare(&input)?;
+        let line = serde_json::to_string(&choice).expect("strings and numbers serialize to JSON");
+        let write_result = response_writer.write_line(&line);
+        Ok(write_result.map_err(|error| format!("cannot store the result: {error}"))?)
     };
+    choose().map_or_else(|failure| report_failure(&failure), |()| ExitCode::SUCCESS)
+}
+
+fn report_failure(failure: &resume::ResumeFailure) -> ExitCode {
     eprintln!("{CHECKPOINT_NOTE_PREFIX}{}", failure.reason);
     if failure.is_job_fault {
         yard_agent_base::prepare_error::EXIT_JOB_ERROR.into()
@@ -221,8 +218,10 @@ pub fn main(mut arguments: impl Iterator<Item = String>) -> ExitCode {
     }
 }
 
-/// For a job with an image, the process starts as root, and gets the job's `account`.
-fn restore_snapshot(shim_dir: &Path, account: Option<String>) -> ExitCode {
+/// Runs the subcommand `restore`. For a job with an image, the process starts as root, and gets the
+/// job's `account`.
+#[must_use]
+pub fn restore_snapshot(shim_dir: &Path, account: Option<String>) -> ExitCode {
     let restore = || {
         if let Some(account) = account {
             snapshot::enter_writable_layer(shim_dir)?;

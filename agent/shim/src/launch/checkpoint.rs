@@ -19,6 +19,7 @@ use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Component, Path, PathBuf};
 use yard_agent_base::prepare_error::PrepareError;
 use yard_agent_base::shim_dir::RESUME_CHOICE_FILE;
+use yard_agent_base::subprogram::Subprogram;
 use yard_common::id::{AttemptNumber, TaskIndex};
 use yard_common::limits::CHECKPOINT_NOTE_PREFIX;
 use yard_common::spec::policy::expand_resume_argument;
@@ -31,10 +32,6 @@ const REASON_FILE: &str = "checkpoint-reason";
 /// A symlink to `REASON_FILE`; `REQUEST_FILE` is a hard link to this symlink. Even `stat` updates
 /// the access time of a symlink that it follows, which tells whether the job has seen a request.
 const REASON_LINK: &str = "checkpoint-link";
-/// The subcommand `yard checkpoint-files resume`, which chooses a checkpoint. It reads a file that
-/// is named after the subcommand, and overwrites that file with its choice. So the subcommand and
-/// `RESUME_CHOICE_FILE` must have the same name.
-const RESUME_SUBCOMMAND: &str = RESUME_CHOICE_FILE;
 /// How many bytes of the result in `RESUME_CHOICE_FILE` are read.
 const RESUME_RESULT_BYTES_MAX: u64 = 64 * 1024;
 
@@ -144,7 +141,13 @@ impl Sandbox {
         // and written the choice to `RESUME_CHOICE_FILE`.
         checkpoint
             .filter(|settings| settings.managed.is_none())
-            .map(|settings| self.checkpoint_files_process(settings, RESUME_SUBCOMMAND))
+            .map(|settings| {
+                self.checkpoint_files_process(
+                    settings,
+                    &Subprogram::ChooseCheckpoint,
+                    RESUME_CHOICE_FILE,
+                )
+            })
             .transpose()
     }
 
@@ -203,15 +206,20 @@ impl Sandbox {
                 || is_first_node && (settings.should_check_dir_is_shared || is_managed_gang)
         };
         let checkpoint = self.launch.checkpoint.as_ref().filter(is_needed);
-        checkpoint.map(|settings| self.checkpoint_files_process(settings, "watch")).transpose()
+        checkpoint
+            .map(|settings| {
+                self.checkpoint_files_process(settings, &Subprogram::WatchCheckpoints, "watch")
+            })
+            .transpose()
     }
 
     /// Writes the input file for a subcommand of `yard checkpoint-files`, and describes the process
-    /// that will run it.
+    /// that will run it. A subcommand with a result overwrites that file.
     fn checkpoint_files_process(
         &self,
         checkpoint_settings: &CheckpointSettings,
-        subcommand: &str,
+        request: &Subprogram,
+        input_file_name: &str,
     ) -> Result<Process, PrepareError> {
         let (task, attempt) = self.first_task()?;
         let assignment = &self.shim_input.assignment;
@@ -239,10 +247,9 @@ impl Sandbox {
             restored_at: checkpoint_settings.managed.map(|_| managed::restored_at(&self.shim_dir)),
             resumes_from_other_job: self.resumes_from_other_job,
             has_resume_arguments: self.resume_arguments().is_some(),
-            can_defer_failure: true,
         };
         let bytes = minicbor::to_vec(&program_input).expect("writing to memory does not fail");
-        let path = self.shim_dir.join(subcommand);
+        let path = self.shim_dir.join(input_file_name);
         let mut options = File::options();
         let file =
             options.read(true).write(true).create(true).truncate(true).mode(0o600).open(&path);
@@ -261,7 +268,7 @@ impl Sandbox {
                 &yard_agent_base::paths::assignment_tag(self.shim_input.id),
             ))?,
         ];
-        let base_process = self.yard_program_process(&["yard", "checkpoint-files", subcommand])?;
+        let base_process = self.yard_program_process(request)?;
         Ok(Process { stdin, variables, workdir: Some(c"/".into()), ..base_process })
     }
 

@@ -16,14 +16,14 @@ use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use yard_agent_base::account::{self, Account};
-use yard_agent_base::cgroup::{Cgroup, OomCause};
+use yard_agent_base::cgroup::Cgroup;
 use yard_agent_base::paths::{Paths, assignment_tag, spare_tag};
 use yard_agent_base::prepare_error::PrepareError;
 use yard_agent_base::shim_dir::{CODE_MOUNT_POINT, CODE_TOP_DIR, SPARE_SCRATCH_DIR};
 use yard_agent_sys as sys;
 use yard_agent_sys::{CgroupHandle, ProcessLimit};
 use yard_common::ExitCause;
-use yard_common::id::{AttemptNumber, FeatureLevel, TaskIndex};
+use yard_common::id::{AttemptNumber, TaskIndex};
 use yard_core::launch::{InterpreterKind, LaunchSpec, Program, Script, StartMode};
 use yard_runtime::mask::Masker;
 
@@ -417,17 +417,6 @@ impl Sandbox {
     /// Whether the job has its own retry rule for this exit cause, and so expects it.
     pub(crate) fn expects_cause(&self, cause: ExitCause) -> bool {
         self.launch.exits_with_retry_rule.iter().any(|pattern| pattern.matches(cause))
-    }
-
-    /// The exit cause of an OOM kill, depending on whether the node or the job ran out of memory.
-    pub(crate) fn oom_exit_cause(&self, oom_cause: OomCause) -> ExitCause {
-        match oom_cause {
-            // Versions that support only feature level 0 cannot read `ExitCause::NodeOutOfMemory`.
-            OomCause::Node if self.shim_input.assignment.feature_level >= FeatureLevel(1) => {
-                ExitCause::NodeOutOfMemory
-            }
-            OomCause::Node | OomCause::Limit => ExitCause::OutOfMemory,
-        }
     }
 
     /// The node rank of a host, given by name or by an address that is unique in the gang.

@@ -6,7 +6,7 @@ use super::command::expand_arguments;
 use super::container::Container;
 use super::environment::{self, Variables};
 use super::mpi::{self, MpiBootstrapProtocol};
-use super::mpi_kind::{self, DetectedMpi};
+use super::mpi_kind::DetectedMpi;
 use super::sandbox::{NamedProgram, Sandbox};
 use super::shim_input::ShimInput;
 use super::{port, virtual_env};
@@ -22,6 +22,7 @@ use yard_agent_base::logs::UnflushedLogs;
 use yard_agent_base::paths::Paths;
 use yard_agent_base::prepare_error::PrepareError;
 use yard_agent_base::search_path;
+use yard_agent_base::subprogram::Subprogram;
 use yard_agent_base::task_files::{self, TaskLogFiles};
 use yard_agent_sys::{CpuBinding, ProcessLimit};
 use yard_common::id::{AttemptNumber, TaskIndex};
@@ -408,33 +409,22 @@ impl Sandbox {
         let (task, attempt) = self.first_task()?;
         let Some(export) = self.log_export(task, attempt) else { return Ok(None) };
         let LogExport { target, subdirectory, node, .. } = export;
-        let argv = ["yard".into(), "deliver".into(), target.dir, subdirectory, node];
-        new_yard_process(
-            &argv,
-            &Variables::new(),
-            self.create_task_files(task, attempt)?.stream_paths("prepare"),
-        )
-        .map(Some)
+        let request = Subprogram::CreateLogDirectory { directory: target.dir, subdirectory, node };
+        self.yard_program_process(&request).map(Some)
     }
 
     /// A `yard` subcommand that runs as root, for a prepare step or to mount a job step's image.
     pub(crate) fn root_helper_process(
         &self,
-        subcommand: &str,
+        request: &Subprogram,
         stdin: File,
     ) -> Result<Process, PrepareError> {
-        Ok(Process { stdin: Some(stdin), ..self.root_process(&["yard", subcommand])? })
+        Ok(Process { stdin: Some(stdin), ..self.root_process(request)? })
     }
 
     /// A `yard` process that runs as root, outside the job's image and without its variables.
-    pub(crate) fn root_process(&self, argv: &[&str]) -> Result<Process, PrepareError> {
-        let (task, attempt) = self.first_task()?;
-        let argv: Vec<String> = argv.iter().map(ToString::to_string).collect();
-        let base_process = new_yard_process(
-            &argv,
-            &Variables::new(),
-            self.create_task_files(task, attempt)?.stream_paths("prepare"),
-        )?;
+    pub(crate) fn root_process(&self, request: &Subprogram) -> Result<Process, PrepareError> {
+        let base_process = self.yard_program_process(request)?;
         let workdir = Some(c"/".into());
         Ok(Process { workdir, is_privileged: true, ..base_process })
     }
@@ -445,13 +435,8 @@ impl Sandbox {
         destination: &Path,
         archive: File,
     ) -> Result<Process, PrepareError> {
-        let (task, attempt) = self.first_task()?;
-        let argv = ["yard".into(), "unpack".into(), destination.to_string_lossy().into_owned()];
-        let base_process = new_yard_process(
-            &argv,
-            &Variables::new(),
-            self.create_task_files(task, attempt)?.stream_paths("prepare"),
-        )?;
+        let base_process =
+            self.yard_program_process(&Subprogram::Unpack { directory: destination.into() })?;
         // The ranks' working directory does not exist until this program has created it.
         Ok(Process { stdin: Some(archive), workdir: Some(c"/".into()), ..base_process })
     }
@@ -460,17 +445,20 @@ impl Sandbox {
     /// one.
     pub(crate) fn yard_process_in_job_environment(
         &self,
-        subcommand: &str,
+        request: &Subprogram,
         stdin: File,
         workdir: CString,
     ) -> Result<Process, PrepareError> {
         let context = self.create_first_task_context()?;
         let variables = self.environment(&context, None);
-        let argv = ["yard".to_string(), subcommand.to_string()];
-        let base_process =
-            new_process(None, &argv, &variables, context.log_files.stream_paths("prepare"))?;
-        let executable_paths = vec![c"/proc/self/exe".into()];
-        Ok(Process { executable_paths, stdin: Some(stdin), workdir: Some(workdir), ..base_process })
+        let process =
+            new_yard_process(request, &variables, context.log_files.stream_paths("prepare"))?;
+        Ok(Process {
+            runs_outside_image: false,
+            stdin: Some(stdin),
+            workdir: Some(workdir),
+            ..process
+        })
     }
 
     /// The process that checks whether this node can reach all nodes listed in `endpoints_file`.
@@ -478,12 +466,11 @@ impl Sandbox {
         &self,
         endpoints_file: &Path,
     ) -> Result<Process, PrepareError> {
-        let (task, attempt) = self.first_task()?;
-        let node_rank = self.shim_input.assignment.node_rank.to_string();
-        let endpoints_file = endpoints_file.to_string_lossy().into_owned();
-        let argv = ["yard".into(), "network-check".into(), node_rank, endpoints_file];
-        let log_files = self.create_task_files(task, attempt)?.stream_paths("prepare");
-        new_yard_process(&argv, &Variables::new(), log_files)
+        let node_rank = self.shim_input.assignment.node_rank as usize;
+        self.yard_program_process(&Subprogram::NetworkCheck {
+            node_rank,
+            table: endpoints_file.into(),
+        })
     }
 
     /// The process for a program of the node, which runs as the job's user before the first task,
@@ -499,11 +486,13 @@ impl Sandbox {
     }
 
     /// Like `process_outside_image`, but runs the `yard` executable, also outside any image.
-    pub(crate) fn yard_program_process(&self, argv: &[&str]) -> Result<Process, PrepareError> {
-        Ok(Process {
-            executable_paths: vec![c"/proc/self/exe".into()],
-            ..self.process_outside_image(argv)?
-        })
+    pub(crate) fn yard_program_process(
+        &self,
+        request: &Subprogram,
+    ) -> Result<Process, PrepareError> {
+        let (task, attempt) = self.first_task()?;
+        let log_files = self.create_task_files(task, attempt)?.stream_paths("prepare");
+        new_yard_process(request, &Variables::new(), log_files)
     }
 
     /// The log directory of the first task. Creates it if necessary.
@@ -547,15 +536,15 @@ impl TaskLaunch {
         let _ = file.and_then(|mut file| file.write_all(format!("{line}\n").as_bytes()));
     }
 
-    /// Flushes the task's logs, and the record of their export.
-    pub(crate) fn flush_logs(&self, data_directory: &Path) {
+    /// Flushes the task's logs, and the record of their export. The error is a message for the user.
+    pub(crate) fn flush_logs(&self, sandbox: &Sandbox) -> Result<(), String> {
+        let data_directory = Path::new(&sandbox.shim_input.settings.data_directory);
         let directory = &self.context.log_files.directory;
         let mut batch = yard_agent_base::flush::FlushBatch::default();
         batch.add_path(directory);
         batch.add_entries(directory, |name| name != yard_agent_base::paths::OUTPUTS_DIR);
         batch.add_ancestors(directory, data_directory);
-        // A full disk must not fail the task.
-        let _ = batch.flush();
+        batch.flush().map_err(|error| format!("cannot write the logs to disk: {error}"))
     }
 
     /// An error if another program uses the rendezvous port. Call this after all ranks have exited.
@@ -590,17 +579,18 @@ impl TaskLaunch {
     /// The process that checks which MPI library the ranks load.
     pub(crate) fn mpi_watch_process(&self) -> Result<Option<Process>, PrepareError> {
         let Some(mpi) = &self.mpi else { return Ok(None) };
-        let mut argv =
-            ["yard", "mpi-watch", mpi_kind::name_in_job_files(mpi.kind)].map(String::from).to_vec();
         let expected_open_mpi = mpi
             .pmix_compatible_open_mpi
             .as_ref()
             .filter(|_| self.protocol == Some(MpiBootstrapProtocol::Pmix));
-        argv.extend(
-            expected_open_mpi.map(|open_mpi| open_mpi.mpi_library.to_string_lossy().into_owned()),
-        );
-        new_yard_process(&argv, &Variables::new(), self.context.log_files.stream_paths("prepare"))
-            .map(Some)
+        let library = expected_open_mpi.map(|open_mpi| open_mpi.mpi_library.clone());
+        let request = Subprogram::MpiWatch { kind: mpi.kind, library };
+        new_yard_process(
+            &request,
+            &Variables::new(),
+            self.context.log_files.stream_paths("prepare"),
+        )
+        .map(Some)
     }
 
     /// The process for a remote command, which the gang's launcher asks this node to run.
@@ -672,11 +662,13 @@ impl Process {
 /// A process that runs the shim's own executable, even if that file has since been replaced. It
 /// runs outside any image.
 pub(super) fn new_yard_process(
-    argv: &[String],
+    request: &Subprogram,
     variables: &Variables,
     log_files: [PathBuf; 2],
 ) -> Result<Process, PrepareError> {
-    let base_process = new_process(None, argv, variables, log_files)?;
+    let arguments = request.arguments().into_iter().map(|text| text.to_string_lossy().into_owned());
+    let argv: Vec<String> = std::iter::once("yard".into()).chain(arguments).collect();
+    let base_process = new_process(None, &argv, variables, log_files)?;
     Ok(Process {
         executable_paths: vec![c"/proc/self/exe".into()],
         runs_outside_image: true,

@@ -15,6 +15,7 @@ use yard_agent_base::prepare_error::PrepareError;
 use yard_agent_base::python_package;
 use yard_agent_base::secret_files::SecretDirectory;
 use yard_agent_base::shim_dir::{CODE_MOUNT_POINT, STAGED_IMAGE_FILE, WRITABLE_LAYER_DIR};
+use yard_agent_base::subprogram::Subprogram;
 use yard_agent_images::root::{
     ContainerGpus, ContainerRoot, ImageWorkdir, JobAccount, MappedPath, RootFsRequest, StagedImage,
 };
@@ -59,10 +60,9 @@ impl Step for MountImage {
         let Some([_, helper_socket]) = &sandbox.image_handover_sockets else { return Ok(None) };
         let helper_stdin =
             File::from(helper_socket.try_clone().map_err(PrepareError::ImageNotReady)?);
-        let mut process = sandbox.root_helper_process("image-root", helper_stdin)?;
-        process
-            .argv
-            .push(c_string(&sandbox.shim_dir.join(ROOT_FS_REQUEST_FILE).to_string_lossy())?);
+        let request =
+            Subprogram::ImageRoot { request_file: sandbox.shim_dir.join(ROOT_FS_REQUEST_FILE) };
+        let process = sandbox.root_helper_process(&request, helper_stdin)?;
         Ok(Some(StepProgram {
             process,
             name: "container setup",

@@ -13,6 +13,7 @@ use std::path::Path;
 use yard_agent_base::account::encode_account_argument;
 use yard_agent_base::prepare_error::PrepareError;
 use yard_agent_base::shim_dir::SNAPSHOT_PLAN_FILE;
+use yard_agent_base::subprogram::Subprogram;
 use yard_agent_data::outputs::{BaseDirectory, OutputSource, PathInBase, cluster_stored_outputs};
 use yard_common::cause::PrepareStep;
 use yard_common::format_duration;
@@ -57,16 +58,16 @@ impl Step for RestoreSnapshot {
         if sandbox.launch.snapshots().is_none() {
             return Ok(None);
         }
-        let shim_dir = sandbox.shim_dir.to_string_lossy();
-        let mut argv = vec!["yard", "checkpoint-files", "restore", &shim_dir];
+        let shim_dir = sandbox.shim_dir.clone();
         let login = sandbox.shim_input.assignment.login.as_deref().unwrap_or_default();
         let account = encode_account_argument(login, &sandbox.shim_input.settings.dropped_groups);
         // Only root can enter the writable layer. The program then switches to the job's user.
         let process = if sandbox.container.is_some() {
-            argv.push(&account);
-            sandbox.root_process(&argv)?
+            sandbox
+                .root_process(&Subprogram::RestoreSnapshot { shim_dir, account: Some(account) })?
         } else {
-            sandbox.yard_program_process(&argv)?
+            sandbox
+                .yard_program_process(&Subprogram::RestoreSnapshot { shim_dir, account: None })?
         };
         // In an image, the files are copied instead of moved.
         let timeout_ms = sandbox.remaining_prepare_ms().max(JOB_DIRECTORY_TIMEOUT_MS);

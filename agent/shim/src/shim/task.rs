@@ -405,8 +405,10 @@ impl Shim {
             running_task.warn_of_background_processes(sandbox);
             // Other logs are flushed in the background, but an export could not mark their gap.
             if sandbox.launch.logs.export_dir.is_some() {
-                let data_directory = &sandbox.shim_input.settings.data_directory;
-                running_task.task_launch.flush_logs(data_directory.as_ref());
+                // A full disk must not fail the task, and no later flush reports the error again.
+                if let Err(error) = running_task.task_launch.flush_logs(sandbox) {
+                    running_task.write_warning(sandbox, None, &error);
+                }
             }
         }
         if let Some(error) = self.diagnose_port_conflict(&running_task).filter(|_| !was_stopped) {
@@ -430,7 +432,7 @@ impl Shim {
             .oom_cause_since(running_task.oom_counters_at_start)
             .filter(|_| is_unexpected_failure || was_killed);
         if let (Some(oom_cause), Some(sandbox)) = (oom_cause, &self.sandbox) {
-            exit_cause = sandbox.oom_exit_cause(oom_cause);
+            exit_cause = oom_cause.exit_cause();
             // If the OOM killer kills the whole cgroup together, the first rank to exit is
             // arbitrary, so blame none.
             failed_local_rank = failed_local_rank.filter(|_| {

@@ -253,11 +253,10 @@ pub fn restored_at(shim_dir: &Path) -> SystemTime {
     metadata.and_then(|metadata| metadata.modified()).unwrap_or(SystemTime::UNIX_EPOCH)
 }
 
-/// Runs the program. Its one argument is the account, as `encode_account_argument` writes it. The
-/// response is a `Result`, whose error is a message for the user.
+/// Runs the program. The response is a `Result`, whose error is a message for the user.
 #[must_use]
-pub fn main(mut arguments: impl Iterator<Item = String>) -> ExitCode {
-    let response = run(&arguments.next().unwrap_or_default()).map_err(|error| error.to_string());
+pub fn main(account: &str) -> ExitCode {
+    let response = run(account).map_err(|error| error.to_string());
     match serde_json::to_writer(io::stdout(), &response) {
         Ok(()) => ExitCode::SUCCESS,
         Err(_) => ExitCode::FAILURE,
