@@ -6,6 +6,7 @@
 use super::{Step, scratch};
 use crate::checkpoints::managed::Directories;
 use crate::launch::{Sandbox, c_string};
+use nix::errno::Errno;
 use nix::fcntl::{OFlag, open};
 use nix::mount::{MsFlags, mount};
 use nix::sched::{CloneFlags, setns, unshare};
@@ -65,6 +66,8 @@ struct JobMounts {
     mount_namespace: Option<OwnedFd>,
     /// The file systems for shared memory and message queues that were mounted.
     ipc_directories: Vec<OwnedFd>,
+    /// Why `/proc` shows other users' processes, although it should not.
+    hide_processes_error: Option<Errno>,
 }
 
 pub(super) struct CreateNamespaces;
@@ -212,7 +215,14 @@ fn needs_node_temp_directories(sandbox: &Sandbox) -> bool {
 /// Creates the job's mount namespace, and returns whether that succeeded.
 fn set_up_mounts(sandbox: &mut Sandbox, mounts: &PrivateMounts) -> bool {
     match create_mount_namespace(mounts) {
-        Ok(JobMounts { mount_namespace, ipc_directories }) => {
+        Ok(JobMounts { mount_namespace, ipc_directories, hide_processes_error }) => {
+            if let Some(errno) = hide_processes_error {
+                sandbox.notes.push(format!(
+                    "warning: cannot hide other users' processes on node {}: {errno}; jobs there \
+                     can read each other's command lines. Hiding them needs Linux 5.8",
+                    sandbox.shim_input.settings.node_name
+                ));
+            }
             sandbox.private_ipc_directories = ipc_directories;
             if let Some(private_tmp) = &mounts.tmp {
                 // `temp_dir_mounts` lets the shim translate the job's paths. If the shim stayed
@@ -270,11 +280,10 @@ fn create_mount_namespace(mounts: &PrivateMounts) -> nix::Result<JobMounts> {
     fchdir(&working_directory)?;
     unshare(CloneFlags::CLONE_NEWNS)?;
     if !can_return_to_original {
-        let ipc_directories = mount_private_directories(mounts)?;
-        return Ok(JobMounts { mount_namespace: None, ipc_directories });
+        return mount_all(mounts);
     }
-    let job_mounts = mount_private_directories(mounts).and_then(|ipc_directories| {
-        Ok(JobMounts { mount_namespace: Some(open_mount_namespace()?), ipc_directories })
+    let job_mounts = mount_all(mounts).and_then(|job_mounts| {
+        Ok(JobMounts { mount_namespace: Some(open_mount_namespace()?), ..job_mounts })
     });
     setns(&original_namespace, CloneFlags::CLONE_NEWNS)?;
     fchdir(&working_directory)?;
@@ -319,6 +328,17 @@ fn open_directory(path: &str) -> nix::Result<OwnedFd> {
     open(path, OFlag::O_PATH | OFlag::O_DIRECTORY | OFlag::O_CLOEXEC, Mode::empty())
 }
 
+/// Makes all of the job's mounts in the current mount namespace.
+fn mount_all(mounts: &PrivateMounts) -> nix::Result<JobMounts> {
+    let ipc_directories = mount_private_directories(mounts)?;
+    // Command lines contain the scripts of other jobs. Kernels before 5.8 refuse this value, and
+    // would apply a numeric one to the whole host.
+    let flags = MsFlags::MS_NOSUID | MsFlags::MS_NODEV | MsFlags::MS_NOEXEC;
+    let hide = || mount(Some("proc"), "/proc", Some("proc"), flags, Some("hidepid=invisible"));
+    let hide_processes_error = mounts.hides_processes.then(hide).and_then(Result::err);
+    Ok(JobMounts { mount_namespace: None, ipc_directories, hide_processes_error })
+}
+
 /// Mounts the job's private directories in the current mount namespace. Returns handles to the
 /// mounted `/dev/shm` and `/dev/mqueue`.
 fn mount_private_directories(mounts: &PrivateMounts) -> nix::Result<Vec<OwnedFd>> {
@@ -333,12 +353,6 @@ fn mount_private_directories(mounts: &PrivateMounts) -> nix::Result<Vec<OwnedFd>
     if let Some(hosts_file) = &mounts.hosts_file {
         // Ignore errors: if the node has no `/etc/hosts`, the job must still get its other mounts.
         let _ = mount(Some(hosts_file), HOSTS_FILE, NONE, MsFlags::MS_BIND, NONE);
-    }
-    if mounts.hides_processes {
-        // Command lines contain the scripts of other jobs. Kernels before 5.8 refuse this value,
-        // and would apply a numeric one to the whole host.
-        let flags = MsFlags::MS_NOSUID | MsFlags::MS_NODEV | MsFlags::MS_NOEXEC;
-        let _ = mount(Some("proc"), "/proc", Some("proc"), flags, Some("hidepid=invisible"));
     }
     let mut ipc_directories = Vec::new();
     let Some(private_tmp) = mounts.tmp.as_deref() else { return Ok(ipc_directories) };
