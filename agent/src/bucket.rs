@@ -96,11 +96,17 @@ fn error_code(body: &str) -> Option<&str> {
 
 fn unreachable_error(error: reqwest::Error, url: &Url) -> Status {
     let error = error.without_url();
-    let mut cause: &dyn std::error::Error = &error;
+    let cause = root_cause(&error);
+    Status::unavailable(format!("cannot reach the bucket at {}: {cause}", url.authority()))
+}
+
+/// The innermost cause of an error. The library's own message names only the failed phase.
+pub(crate) fn root_cause(error: &reqwest::Error) -> &dyn std::error::Error {
+    let mut cause: &dyn std::error::Error = error;
     while let Some(source) = cause.source() {
         cause = source;
     }
-    Status::unavailable(format!("cannot reach the bucket at {}: {cause}", url.authority()))
+    cause
 }
 
 #[cfg(test)]

@@ -4,7 +4,7 @@ use super::metadata::{
     MetadataError, MetadataRequest, MetadataResponse, MetadataService, REQUEST_TIMEOUT,
     parse_http_date,
 };
-use hyper::Method;
+use reqwest::Method;
 use serde_json::{Value, json};
 use std::time::Duration;
 use yard_core::notice::{NoticeKind, PlannedEvent};

@@ -4,7 +4,7 @@
 use super::metadata::{
     MetadataError, MetadataRequest, MetadataResponse, MetadataService, parse_http_date,
 };
-use hyper::{Method, StatusCode};
+use reqwest::{Method, StatusCode};
 use serde_json::Value;
 use yard_common::spec::time::rfc3339_to_wall_ms;
 use yard_core::notice::{NoticeKind, PlannedEvent};

@@ -2,7 +2,7 @@
 //! These notices carry no timestamps.
 
 use super::metadata::{MetadataError, MetadataRequest, MetadataService};
-use hyper::StatusCode;
+use reqwest::StatusCode;
 use yard_agent_sys::boot_clock_ms;
 use yard_core::notice::{NoticeKind, PlannedEvent};
 

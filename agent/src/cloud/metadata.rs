@@ -2,16 +2,13 @@
 //! redirects.
 
 use crate::limits::METADATA_BYTES_MAX;
-use bytes::Bytes;
-use http_body_util::{BodyExt, Full, Limited};
-use hyper::header::{DATE, HOST};
-use hyper::{Method, Request, StatusCode};
-use hyper_util::rt::TokioIo;
+use reqwest::header::DATE;
+use reqwest::redirect::Policy;
+use reqwest::{Client, Method, StatusCode};
 use serde_json::Value;
 use std::net::SocketAddr;
 use std::time::Duration;
 use thiserror::Error;
-use tokio::net::TcpStream;
 use tokio::time::timeout;
 use yard_agent_sys::{boot_clock_ms, wall_ms};
 use yard_common::spec::time::rfc3339_to_wall_ms;
@@ -30,11 +27,17 @@ pub(super) enum MetadataError {
     #[error("the metadata request timed out")]
     TimedOut,
     #[error("cannot query the metadata service: {0}")]
-    Transport(Box<dyn std::error::Error + Send + Sync>),
+    Transport(String),
     #[error("the metadata service returned {0}")]
     Status(StatusCode),
     #[error("invalid response from the metadata service: {0}")]
     InvalidResponse(&'static str),
+}
+
+impl From<reqwest::Error> for MetadataError {
+    fn from(error: reqwest::Error) -> MetadataError {
+        MetadataError::Transport(crate::bucket::root_cause(&error).to_string())
+    }
 }
 
 /// A metadata service, identified by its address.
@@ -101,8 +104,7 @@ impl MetadataService {
         request: MetadataRequest<'_>,
     ) -> Result<MetadataResponse, MetadataError> {
         let result = timeout(request.timeout, self.round_trip(request)).await;
-        let (status, server_wall_ms, body) =
-            result.map_err(|_| MetadataError::TimedOut)?.map_err(MetadataError::Transport)?;
+        let (status, server_wall_ms, body) = result.map_err(|_| MetadataError::TimedOut)??;
         if status != StatusCode::OK {
             return Err(MetadataError::Status(status));
         }
@@ -120,32 +122,24 @@ impl MetadataService {
     async fn round_trip(
         self,
         MetadataRequest { method, path, header, body, .. }: MetadataRequest<'_>,
-    ) -> Result<(StatusCode, Option<u64>, Bytes), Box<dyn std::error::Error + Send + Sync>> {
-        let MetadataService(socket_address) = self;
+    ) -> Result<(StatusCode, Option<u64>, Vec<u8>), MetadataError> {
+        // An error only means that rustls already has a default `CryptoProvider`.
+        let _ = rustls::crypto::ring::default_provider().install_default();
+        // Without certificates of its own, the client would need those of the system.
+        let client = Client::builder().no_proxy().redirect(Policy::none()).tls_certs_only([]);
+        let request = client.build()?.request(method, format!("http://{}{path}", self.0));
         let (header_name, header_value) = header;
-        let address = socket_address.to_string();
-        let host = address.strip_suffix(":80").unwrap_or(&address);
-        let request = Request::builder().method(method).uri(path).header(HOST, host);
-        let request =
-            request.header(header_name, header_value).body(Full::new(Bytes::from(body)))?;
-        let stream = TokioIo::new(TcpStream::connect(socket_address).await?);
-        let (mut sender, connection) = hyper::client::conn::http1::handshake(stream).await?;
-        let receive_response = async move {
-            let (head, body) = sender.send_request(request).await?.into_parts();
-            let server_wall_ms =
-                head.headers.get(DATE).and_then(|date| parse_http_date(date.to_str().ok()?));
-            let body = Limited::new(body, METADATA_BYTES_MAX).collect().await?;
-            Ok((head.status, server_wall_ms, body.to_bytes()))
-        };
-        // A connection error also fails the response, so it can be ignored here.
-        let drive_connection = async {
-            let _ = connection.await;
-            std::future::pending().await
-        };
-        tokio::select! {
-            response = receive_response => response,
-            never = drive_connection => never,
+        let mut response = request.header(header_name, header_value).body(body).send().await?;
+        let date = response.headers().get(DATE).and_then(|date| date.to_str().ok());
+        let server_wall_ms = date.and_then(parse_http_date);
+        let mut body = Vec::new();
+        while let Some(chunk) = response.chunk().await? {
+            if body.len() + chunk.len() > METADATA_BYTES_MAX {
+                return Err(MetadataError::InvalidResponse("it exceeds the size limit"));
+            }
+            body.extend_from_slice(&chunk);
         }
+        Ok((response.status(), server_wall_ms, body))
     }
 }
 
