@@ -15,7 +15,6 @@ use tokio::time::{Instant, sleep};
 use yard_agent_base::cgroup::{CgroupLimits, CgroupSupport};
 use yard_agent_base::paths::Paths;
 use yard_agent_base::process;
-use yard_agent_base::search_path::candidate_paths;
 
 /// The `PATH` in which the server program is searched for, and with which it runs.
 const SEARCH_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
@@ -40,13 +39,12 @@ const LOG_BYTES_MAX: u64 = 1 << 20;
 
 /// Returns the path of the server program. The error names the packages to install.
 pub(super) fn find_program() -> Result<String, &'static str> {
-    let program =
-        candidate_paths(PROGRAM, SEARCH_PATH).into_iter().find(|path| Path::new(path).is_file());
+    let program = which::which_in(PROGRAM, Some(SEARCH_PATH), "/").ok();
     let has_plugin = LIBRARY_DIRS
         .iter()
         .any(|library_dir| Path::new(library_dir).join(VFS_PLUGIN_PATH).is_file());
     match program.filter(|_| has_plugin) {
-        Some(program) => Ok(program),
+        Some(program) => Ok(program.display().to_string()),
         None => Err("install nfs-ganesha and nfs-ganesha-vfs"),
     }
 }

@@ -12,7 +12,6 @@ use std::sync::LazyLock;
 use std::sync::mpsc::{Receiver, TryRecvError, sync_channel};
 use std::thread::Builder;
 use std::time::Duration;
-use yard_agent_base::search_path::candidate_paths;
 use yard_agent_base::secret_files;
 use yard_agent_data::packages;
 use yard_agent_shim::prepare::can_create_job_mount_namespace;
@@ -187,13 +186,14 @@ fn launcher_programs() -> impl Iterator<Item = (Launch, &'static str)> {
 
 /// Searches a `PATH` value for the programs of launchers and package installers.
 fn find_programs(search_path: &str) -> ProgramPaths {
-    let is_usable =
-        |candidate: &String| candidate.len() <= LABEL_BYTES_MAX && Path::new(candidate).is_file();
+    let find = |program: &str| {
+        let paths = which::which_in_global(program, Some(search_path)).ok()?;
+        let mut paths = paths.map(|path| path.display().to_string());
+        paths.find(|path| path.starts_with('/') && path.len() <= LABEL_BYTES_MAX)
+    };
     let programs =
         launcher_programs().map(|(_, program)| program).chain(packages::ENVIRONMENT_PROGRAMS);
-    programs
-        .map(|program| (program, candidate_paths(program, search_path).into_iter().find(is_usable)))
-        .collect()
+    programs.map(|program| (program, find(program))).collect()
 }
 
 /// Runs `search` on a separate thread, because a hung search must block neither the agent's startup
@@ -240,9 +240,9 @@ mod tests {
         assert!(without_mpirun.iter().any(|capability| {
             capability.unavailable_reason.as_ref().is_some_and(|reason| reason.contains("mpirun"))
         }));
-        std::fs::write(tools_dir.path().join("mpirun"), "").unwrap();
+        std::os::unix::fs::symlink("/bin/sh", tools_dir.path().join("mpirun")).unwrap();
         let with_mpirun = detect(&job_search_path, vec![gang_capability(&Ok(7_101))]);
-        assert_eq!(check_capabilities(&with_mpirun, yard_core::feature::CAPABILITIES), Ok(()));
+        assert_eq!(check_capabilities(&with_mpirun, yard_core::feature::FEATURE_LEVEL_MIN), Ok(()));
         let is_built_in = |name: &str| {
             KNOWN_CAPABILITIES.iter().any(|known_capability| {
                 known_capability.name == name && known_capability.support == Support::Always

@@ -5,6 +5,7 @@ use crate::limits::{DISKS_MAX, LABEL_BYTES_MAX, NETWORK_INTERFACES_MAX};
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
+use yard_agent_base::mountinfo::{self, MountInfo};
 
 const NVIDIA_PCI_VENDOR: &str = "0x10de";
 /// The prefix of the classes of VGA and 3D controllers.
@@ -172,8 +173,8 @@ fn describe_rdma_device(sysfs_root: &Path, device: &str) -> String {
 /// Lists the file systems on local disks, and the root file system. Other mounts are never
 /// accessed, since a network file system may hang.
 fn read_disks() -> Vec<Disk> {
-    let mounts = fs::read_to_string("/proc/self/mounts").unwrap_or_default();
-    parse_local_mounts(&mounts).into_iter().filter_map(read_disk).take(DISKS_MAX).collect()
+    let mounts = mountinfo::read(mountinfo::OWN_TABLE).unwrap_or_default();
+    local_mounts(mounts).into_iter().filter_map(read_disk).take(DISKS_MAX).collect()
 }
 
 fn read_disk((mount_point, file_system_type): (String, String)) -> Option<Disk> {
@@ -188,24 +189,15 @@ fn read_disk((mount_point, file_system_type): (String, String)) -> Option<Disk> 
 }
 
 /// Returns the mount point and type of the root and of each local file system, once per device.
-fn parse_local_mounts(mounts: &str) -> Vec<(String, String)> {
+fn local_mounts(mounts: Vec<MountInfo>) -> Vec<(String, String)> {
     const LOCAL_FILE_SYSTEMS: [&str; 7] = ["ext2", "ext3", "ext4", "xfs", "btrfs", "zfs", "f2fs"];
     let mut seen_devices = BTreeSet::new();
-    let mut local_mounts = Vec::new();
-    for line in mounts.lines() {
-        let mut fields = line.split(' ');
-        let (Some(device), Some(mount_point), Some(file_system_type)) =
-            (fields.next(), fields.next(), fields.next())
-        else {
-            continue;
-        };
-        let is_local_or_root = LOCAL_FILE_SYSTEMS.contains(&file_system_type) || mount_point == "/";
-        if is_local_or_root && seen_devices.insert(device) {
-            // The kernel escapes a space as `\040`.
-            local_mounts.push((mount_point.replace("\\040", " "), file_system_type.to_string()));
-        }
-    }
-    local_mounts
+    let is_listed = |mount: &MountInfo| {
+        (LOCAL_FILE_SYSTEMS.contains(&&*mount.fs_type) || mount.mount_point == Path::new("/"))
+            && seen_devices.insert(mount.mount_source.clone())
+    };
+    let mounts = mounts.into_iter().filter(is_listed);
+    mounts.map(|mount| (mount.mount_point.display().to_string(), mount.fs_type)).collect()
 }
 
 #[cfg(test)]
@@ -278,10 +270,11 @@ mod tests {
 
     #[test]
     fn network_file_systems_are_skipped() {
-        let mounts = "overlay / overlay rw 0 0\nproc /proc proc rw 0 0\n\
-                      /dev/sda1 /data\\040one xfs rw 0 0\n/dev/sda1 /again xfs rw 0 0\n\
-                      server:/home /home nfs4 rw 0 0\nbad\n";
-        let parsed_mounts = parse_local_mounts(mounts);
+        let mounts = "1 0 0:1 / / rw - overlay overlay rw\n2 1 0:2 / /proc rw - proc proc rw\n\
+                      3 1 8:1 / /data\\040one rw - xfs /dev/sda1 rw\n\
+                      4 1 8:1 / /again rw - xfs /dev/sda1 rw\n\
+                      5 1 0:3 / /home rw - nfs4 server:/home rw\nbad\n";
+        let parsed_mounts = local_mounts(mountinfo::parse(mounts));
         let summary: Vec<_> = parsed_mounts
             .iter()
             .map(|(mount_point, file_system_type)| (&**mount_point, &**file_system_type))

@@ -249,11 +249,7 @@ fn select_installer_program(
 
 /// Finds an executable in the job's search path.
 fn find_program(name: &str, search_path: &str) -> Option<PathBuf> {
-    let candidates = yard_agent_base::search_path::candidate_paths(name, search_path);
-    candidates
-        .into_iter()
-        .map(PathBuf::from)
-        .find(|candidate| nix::unistd::access(candidate, nix::unistd::AccessFlags::X_OK).is_ok())
+    which::which_in_global(name, Some(search_path)).ok()?.find(|path| path.is_absolute())
 }
 
 /// The node's capabilities for Python packages. Given the name of one of the

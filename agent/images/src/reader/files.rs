@@ -16,7 +16,6 @@ use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
-use yard_agent_base::search_path::candidate_paths;
 use yard_common::image::Digest;
 use yard_runtime::digest::Sha256;
 
@@ -30,9 +29,8 @@ const KEEPALIVE_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The path of `unsquashfs`, if the node has it.
 pub(crate) fn find_unsquashfs() -> Option<String> {
-    candidate_paths("unsquashfs", UNSQUASHFS_SEARCH_PATH)
-        .into_iter()
-        .find(|path| Path::new(path).is_file())
+    let path = which::which_in("unsquashfs", Some(UNSQUASHFS_SEARCH_PATH), "/").ok()?;
+    Some(path.display().to_string())
 }
 
 /// A volume that holds an image file.
