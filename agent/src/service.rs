@@ -48,8 +48,8 @@ const TOKIO_TASK_STOP_TIMEOUT: Duration = Duration::from_secs(3);
 const LIVENESS_TIMEOUT: Duration = Duration::from_secs(5);
 /// The exit code of a process whose storage failed (`EX_SOFTWARE`).
 const EXIT_STORAGE_FAILED: u8 = 70;
-/// The exit code if the data directory has no valid node identity, so that a restart cannot help
-/// (`EX_DATAERR`).
+/// The exit code if the data directory has no valid node identity, or has a shim that is too old,
+/// so that a restart cannot help (`EX_DATAERR`).
 pub const EXIT_INVALID_DATA_DIR: u8 = 65;
 
 /// Why an agent cannot start or continue.
@@ -121,9 +121,9 @@ impl ServiceError {
             | ServiceError::Driver(DriverError::Store(_) | DriverError::Io { .. }) => {
                 EXIT_STORAGE_FAILED
             }
-            ServiceError::NotJoined(_) | ServiceError::PrincipalMismatch { .. } => {
-                EXIT_INVALID_DATA_DIR
-            }
+            ServiceError::NotJoined(_)
+            | ServiceError::PrincipalMismatch { .. }
+            | ServiceError::Driver(DriverError::ShimTooOld { .. }) => EXIT_INVALID_DATA_DIR,
             _ => 1,
         }
     }

@@ -5,6 +5,7 @@
 //! exits of its ranks, and the *agent record*, the assignment's entry in the agent's persistent
 //! state. A shim holds a file lock for as long as it is alive.
 
+use super::handle::DriverError;
 use super::shims::ShimHandle;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use std::collections::BTreeMap;
@@ -16,6 +17,7 @@ use yard_agent_base::shim_dir::RECORD_FILE;
 use yard_agent_shim::shim::message::{FromShim, ShimState};
 use yard_agent_shim::shim::record::RecordedState;
 use yard_agent_shim::shim::{read_checkpoint, read_progress};
+use yard_common::capability::parse_version;
 use yard_common::id::BootId;
 use yard_common::state::AssignmentState;
 use yard_core::agent::{
@@ -27,6 +29,8 @@ use yard_core::agent::{
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long one `poll` waits for a shim's message, before the shim's lock is checked again.
 const POLL_TIMEOUT_MS: u8 = 20;
+/// The oldest version of a shim that can be adopted while it has processes.
+const SHIM_VERSION_MIN: [u32; 3] = [0, 26, 0];
 
 /// The assignments that earlier agents left on the node.
 #[derive(Debug, Default)]
@@ -45,14 +49,16 @@ pub(super) fn scan_shim_directories(
     paths: &Paths,
     agent_state: &PersistentState,
     boot_id: BootId,
-) -> std::io::Result<AdoptedAssignments> {
+) -> Result<AdoptedAssignments, DriverError> {
+    let io_error = |source| DriverError::Io { step: "scan for running shims", source };
     let mut adopted = AdoptedAssignments::default();
-    for entry in std::fs::read_dir(paths.shim_dirs_root())? {
-        let entry = entry?;
+    for entry in std::fs::read_dir(paths.shim_dirs_root()).map_err(io_error)? {
+        let entry = entry.map_err(io_error)?;
         let Some(id) = entry.file_name().to_str().and_then(parse_assignment_tag) else { continue };
         let mut shim = ShimHandle::adopted(entry.path());
         let mut live_state = ShimState::default();
         let is_alive = !shim.is_lock_available() && probe_shim(&mut shim, &mut live_state);
+        check_version(id, &live_state)?;
         let shim_record_path = entry.path().join(RECORD_FILE);
         let agent_record = agent_state.records.get(&id);
         if !is_alive && !shim_record_path.exists() {
@@ -103,6 +109,15 @@ pub(super) fn scan_shim_directories(
         adopted.shims.insert(id, shim);
     }
     Ok(adopted)
+}
+
+/// Refuses a shim that is too old. A shim that is dead or has not responded has no version here.
+fn check_version(id: AssignmentId, state: &ShimState) -> Result<(), DriverError> {
+    let is_too_old = parse_version(&state.version).is_some_and(|it| it < SHIM_VERSION_MIN);
+    if is_too_old && !state.is_reaped {
+        return Err(DriverError::ShimTooOld { id, version: state.version.clone() });
+    }
+    Ok(())
 }
 
 /// The state of a live shim that has done nothing yet. This placeholder makes the automaton prepare
@@ -191,4 +206,50 @@ fn probe_shim(shim: &mut ShimHandle, live_state: &mut ShimState) -> bool {
         }
     }
     true
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::fs::{self, File};
+    use std::io::{Read, Write};
+    use std::os::unix::net::UnixListener;
+    use yard_agent_base::shim_dir::{AGENT_SOCKET, LOCK_FILE};
+    use yard_agent_base::wire::encode_frame;
+    use yard_agent_shim::shim::message::ToShim;
+    use yard_common::id::{AllocationId, Generation, Incarnation};
+    use yard_core::agent::{Fence, Sequence};
+
+    /// Scans a node with one live shim, which must receive no command that affects its job.
+    fn scan_shim(version: &str, is_reaped: bool) -> Result<usize, DriverError> {
+        let directory = tempfile::tempdir().unwrap();
+        let paths = Paths::new(directory.path());
+        let shim_dir = paths.shim_dir(AssignmentId { allocation: AllocationId(1), group_index: 0 });
+        fs::create_dir_all(&shim_dir).unwrap();
+        let lock = File::create(shim_dir.join(LOCK_FILE)).unwrap();
+        lock.lock().unwrap();
+        let listener = UnixListener::bind(shim_dir.join(AGENT_SOCKET)).unwrap();
+        let state = ShimState { version: version.into(), is_reaped, ..ShimState::default() };
+        let shim = std::thread::spawn(move || {
+            let (mut stream, _) = listener.accept().unwrap();
+            stream.write_all(&encode_frame(&FromShim::State(state))).unwrap();
+            let mut commands = Vec::new();
+            stream.read_to_end(&mut commands).unwrap();
+            commands
+        });
+        let boot_id = process::boot_id().unwrap();
+        let fence = Fence { incarnation: Incarnation(1), generation: Generation(1) };
+        let agent_state = PersistentState::new(boot_id, fence, Sequence(0));
+        let result = scan_shim_directories(&paths, &agent_state, boot_id).map(|it| it.shims.len());
+        assert_eq!(shim.join().unwrap(), encode_frame(&ToShim::LeaseChanged));
+        result
+    }
+
+    #[test]
+    fn a_shim_before_the_last_release_is_refused_while_it_has_processes() {
+        let error = scan_shim("0.9.0", /* is_reaped */ false).unwrap_err().to_string();
+        assert!(error.contains("its shim has version 0.9.0"), "{error}");
+        assert_eq!(scan_shim("0.9.0", /* is_reaped */ true).unwrap(), 1);
+        assert_eq!(scan_shim("0.26.0", /* is_reaped */ false).unwrap(), 1);
+    }
 }

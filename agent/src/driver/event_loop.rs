@@ -140,8 +140,7 @@ impl EventLoop {
         // Create the cgroup that the shims join.
         let _ = options.cgroups.create_cgroup(SHIMS_CGROUP, &CgroupLimits::default());
         let standby_shims = StandbyShims::new(&options.yard_executable, &options.cgroups);
-        let adopted = adopt::scan_shim_directories(&paths, &persistent_state, boot_id)
-            .map_err(io_error("scan for running shims"))?;
+        let adopted = adopt::scan_shim_directories(&paths, &persistent_state, boot_id)?;
         // Remove the cgroups of shims that an earlier agent released.
         let is_known = |id| adopted.shims.contains_key(&id);
         options.cgroups.remove_empty_cgroups(|name| {

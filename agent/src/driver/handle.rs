@@ -109,6 +109,17 @@ pub enum DriverError {
         /// The sequence number of the last report that the coordinator has received.
         last_received: Sequence,
     },
+    /// A job runs under a shim that this version cannot supervise.
+    #[error(
+        "cannot adopt assignment {id}: its shim has version {version}, and this agent needs 0.26.0 \
+         or later; the job was not touched. Run the previous agent until the job has finished"
+    )]
+    ShimTooOld {
+        /// The assignment.
+        id: AssignmentId,
+        /// The shim's version.
+        version: String,
+    },
     /// The driver has stopped.
     #[error("the agent's event loop has stopped")]
     Stopped,
