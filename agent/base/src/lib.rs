@@ -17,6 +17,7 @@
 //! - Disk use: `tree` walks and removes directories that users control (docs/adr/agent.md), `disk`
 //!   measures them, and `cache` keeps data for later jobs.
 //! - `download`: a download in progress, whose file this node can already serve to other nodes.
+//! - `subprogram`: the requests that start the hidden subcommands of `yard`.
 //! - `helper`: the commands with which a job calls its shim, even from inside an image.
 //! - `python_package`: the part of the Python SDK that every job can import.
 //! - `prepare_error`: why an assignment cannot be prepared.
@@ -55,9 +56,7 @@ pub mod search_path;
 pub mod secret_files;
 pub mod shim_dir;
 pub mod store;
+pub mod subprogram;
 pub mod task_files;
 pub mod tree;
 pub mod wire;
-
-/// The exit code of this crate's programs for an invalid command line: `EX_USAGE` of `sysexits.h`.
-const EXIT_USAGE: u8 = 64;

@@ -211,16 +211,11 @@ pub fn remove_all_except(data_dir: &Path, should_keep: impl Fn(AssignmentId) -> 
 /// The `secret-files DIRECTORY NAME...` program: writes the named secrets into the directory, as
 /// the current user. Reads the values from standard input.
 #[must_use]
-pub fn write_files_main(arguments: impl Iterator<Item = String>) -> ExitCode {
-    let arguments: Vec<String> = arguments.collect();
-    let Some((directory, names)) = arguments.split_first() else {
-        eprintln!("usage: secret-files DIRECTORY NAME...");
-        return ExitCode::from(crate::EXIT_USAGE);
-    };
-    match write_files(Path::new(directory), names) {
+pub fn write_files_main(directory: &Path, names: &[String]) -> ExitCode {
+    match write_files(directory, names) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            eprintln!("secrets: cannot write to {directory}: {error}");
+            eprintln!("secrets: cannot write to {}: {error}", directory.display());
             ExitCode::FAILURE
         }
     }

@@ -1,11 +1,8 @@
 //! Two helper processes for bundles. One unpacks a bundle, such as a job's code. The other packs a
 //! directory of outputs.
 //!
-//! - `yard unpack DIRECTORY` runs as the job's user, and reads the bundle from standard input.
-//! - `yard pack LOGIN DIRECTORY` switches to the user `LOGIN`, and writes the bundle to standard
-//!   output. `LOGIN` may also name groups to drop: `ann:docker` is the user `ann` without the group
-//!   `docker`. With a third argument `evacuate`, only the number of files is limited. With a
-//!   fourth, `chunks`, large files are hashed in chunks.
+//! - `yard unpack` runs as the job's user, and reads the bundle from standard input.
+//! - `yard pack` switches to the job's user, and writes the bundle to standard output.
 
 use std::collections::HashMap;
 use std::error::Error;
@@ -17,6 +14,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 use std::process::ExitCode;
 use yard_agent_base::account::resolve_account_argument;
+use yard_agent_base::subprogram::PackMode;
 use yard_agent_sys::become_user;
 use yard_common::limits::{
     BATCHED_FILE_BYTES_MAX, CODE_BYTES_MAX, CODE_FILES_MAX, CODE_MANIFEST_BYTES_MAX,
@@ -28,20 +26,10 @@ use yard_runtime::archive::{
 };
 use yard_runtime::download::make_target_relative;
 
-/// The exit code for invalid arguments: `EX_USAGE` of sysexits.h.
-const EXIT_USAGE: u8 = 64;
-
-/// Runs `yard unpack` with the arguments that follow the subcommand.
+/// Runs `yard unpack`.
 #[must_use]
-pub fn unpack_main(mut arguments: impl Iterator<Item = String>) -> ExitCode {
-    let Some(directory) = arguments.next() else {
-        eprintln!("usage: unpack DIRECTORY");
-        return ExitCode::from(EXIT_USAGE);
-    };
-    print_error_and_get_exit_code(
-        "cannot unpack the job's code",
-        unpack_stdin_to(Path::new(&directory)),
-    )
+pub fn unpack_main(directory: &Path) -> ExitCode {
+    print_error_and_get_exit_code("cannot unpack the job's code", unpack_stdin_to(directory))
 }
 
 fn unpack_stdin_to(directory: &Path) -> Result<(), Box<dyn Error>> {
@@ -51,37 +39,25 @@ fn unpack_stdin_to(directory: &Path) -> Result<(), Box<dyn Error>> {
     Ok(())
 }
 
-/// Runs `yard pack` with the arguments that follow the subcommand.
+/// Runs `yard pack`.
 #[must_use]
-pub fn pack_main(mut arguments: impl Iterator<Item = String>) -> ExitCode {
-    let (Some(account_argument), Some(directory)) = (arguments.next(), arguments.next()) else {
-        eprintln!("usage: pack LOGIN DIRECTORY [evacuate [chunks]]");
-        return ExitCode::from(EXIT_USAGE);
-    };
-    let (files_max, bytes_max) = if arguments.next().is_some_and(|mode| mode == "evacuate") {
-        (EVACUATED_FILES_MAX, u64::MAX)
-    } else {
-        // An ordinary output copy has the same limits as uploaded code.
-        (CODE_FILES_MAX, CODE_BYTES_MAX)
-    };
-    let uses_chunks = arguments.next().is_some_and(|mode| mode == "chunks");
+pub fn pack_main(account: &str, directory: &Path, mode: PackMode) -> ExitCode {
     print_error_and_get_exit_code(
         "the directory cannot be read",
-        pack_to_stdout(
-            &account_argument,
-            Path::new(&directory),
-            (files_max, bytes_max),
-            uses_chunks,
-        ),
+        pack_to_stdout(account, directory, mode),
     )
 }
 
 fn pack_to_stdout(
     account_argument: &str,
     directory: &Path,
-    (files_max, bytes_max): (usize, u64),
-    uses_chunks: bool,
+    mode: PackMode,
 ) -> Result<(), Box<dyn Error>> {
+    let (files_max, bytes_max) = match mode {
+        PackMode::Copy => (CODE_FILES_MAX, CODE_BYTES_MAX),
+        PackMode::Evacuate | PackMode::EvacuateInChunks => (EVACUATED_FILES_MAX, u64::MAX),
+    };
+    let uses_chunks = mode == PackMode::EvacuateInChunks;
     if let Some(identity) = resolve_account_argument(account_argument)? {
         become_user(&identity)?;
     }

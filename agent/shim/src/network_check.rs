@@ -16,6 +16,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, ErrorKind, Read, Write};
 use std::net::{Ipv4Addr, Ipv6Addr, Shutdown, TcpListener, TcpStream, ToSocketAddrs};
+use std::path::Path;
 use std::process::ExitCode;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::mpsc;
@@ -39,8 +40,6 @@ const TAG_TEST_DATA: u32 = u32::MAX;
 const TAG_BANDWIDTH: u32 = u32::MAX - 1;
 /// The most unreachable nodes that are listed by name. Further ones are only counted.
 const LISTED_NODES_MAX: usize = 20;
-/// The exit code for invalid arguments (`EX_USAGE`).
-const EXIT_USAGE: u8 = 64;
 
 /// A node of the gang, and the address at which its check listens.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -69,22 +68,15 @@ fn parse_node_table(table: &str) -> Option<Vec<NodeEndpoint>> {
     table.lines().map(parse_line).collect()
 }
 
-/// Runs the check with the arguments after the subcommand's name.
+/// Runs the check.
 #[must_use]
-pub fn main(arguments: impl Iterator<Item = String>) -> ExitCode {
-    let arguments: Vec<String> = arguments.collect();
-    let [node_rank_text, table_path] = arguments.as_slice() else {
-        eprintln!("usage: network-check NODE_RANK TABLE");
-        return ExitCode::from(EXIT_USAGE);
-    };
+pub fn main(own_node_rank: usize, table_path: &Path) -> ExitCode {
     let endpoints =
         std::fs::read_to_string(table_path).ok().and_then(|table| parse_node_table(&table));
-    let own_node_rank = node_rank_text.parse::<usize>().ok();
-    let Some((endpoints, own_node_rank)) =
-        endpoints.zip(own_node_rank).filter(|(endpoints, node_rank)| *node_rank < endpoints.len())
-    else {
+    let Some(endpoints) = endpoints.filter(|endpoints| own_node_rank < endpoints.len()) else {
+        let table_path = table_path.display();
         eprintln!(
-            "network check: {table_path} is not a valid node table with node rank {node_rank_text}"
+            "network check: {table_path} is not a valid node table with node rank {own_node_rank}"
         );
         return ExitCode::FAILURE;
     };

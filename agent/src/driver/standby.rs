@@ -11,9 +11,10 @@ use std::io;
 use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::{Child, Stdio};
 use yard_agent_base::cgroup::{Cgroup, CgroupSupport};
 use yard_agent_base::paths::assignment_tag;
+use yard_agent_base::subprogram::Subprogram;
 use yard_agent_base::wire::{FramedConnection, WireError};
 use yard_agent_shim::shim::SHIMS_CGROUP;
 use yard_agent_shim::shim::message::FromShim;
@@ -220,12 +221,9 @@ fn spawn_shim<'a>(
     is_started_as_standby: bool,
 ) -> io::Result<ShimProcess> {
     let (agent_socket, shim_socket) = UnixStream::pair()?;
-    let child = Command::new(program)
-        .arg("shim")
-        .args(cgroup_directories)
-        .env_clear()
+    let child = Subprogram::Shim { cgroups: cgroup_directories.cloned().collect() }
+        .command(program)
         .envs(yard_agent_stacks::py_spy_path_env_var())
-        .current_dir("/")
         .stdin(Stdio::from(OwnedFd::from(shim_socket)))
         .stdout(Stdio::null())
         .spawn()?;

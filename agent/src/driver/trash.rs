@@ -16,12 +16,13 @@ use std::os::fd::AsFd;
 use std::os::unix::net::UnixStream;
 use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::path::PathBuf;
-use std::process::{Child, ChildStdout, Command, ExitStatus, Stdio};
+use std::process::{Child, ChildStdout, ExitStatus, Stdio};
 use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 use tokio::sync::watch;
 use yard_agent_base::own_files::TRASH_NAMES;
+use yard_agent_base::subprogram::Subprogram;
 use yard_agent_base::tree::{
     IN_PROGRESS_SUFFIX, INTERRUPTED_ONCE_SUFFIX, QUARANTINE_SUFFIX, is_pending_removal,
 };
@@ -192,9 +193,9 @@ impl Supervisor {
             self.failed_entries.clear();
             return;
         }
-        let mut command = Command::new(&self.program);
-        command.arg("sweep").arg(&self.trash_directory).env_clear().current_dir("/");
-        command.stdin(Stdio::null()).stdout(Stdio::piped());
+        let mut command =
+            Subprogram::Sweep { trash: self.trash_directory.clone() }.command(&self.program);
+        command.stdout(Stdio::piped());
         // Keep the agent's terminal signals, such as Ctrl-C, from reaching the sweep process.
         command.process_group(0);
         let spawn_result = command.spawn().and_then(|mut child| {

@@ -49,6 +49,9 @@ pub struct Options {
     pub data_dir: PathBuf,
     /// The `yard` executable, which also runs as the shim.
     pub yard_executable: PathBuf,
+    /// The same program, from which the agent starts its sub-programs. A daemon names its own
+    /// executable here, since an upgrade or a rollback replaces the installed file.
+    pub subprogram_executable: PathBuf,
     /// The version of that executable.
     pub version: String,
     /// Coordinators to try in addition to the known ones, as `host:port`.
@@ -127,6 +130,7 @@ impl Options {
     pub fn new(data_dir: PathBuf, yard_executable: PathBuf) -> Options {
         Options {
             data_dir,
+            subprogram_executable: yard_executable.clone(),
             yard_executable,
             version: env!("CARGO_PKG_VERSION").into(),
             coordinators: Vec::new(),
@@ -309,7 +313,7 @@ impl Options {
             peer_port,
             data_dir: self.data_dir.clone(),
             address: self.address.clone(),
-            yard_executable: Some(self.yard_executable.clone()),
+            yard_executable: Some(self.subprogram_executable.clone()),
             labels: self.labels.clone(),
             fake_gpu_count: self.fake_gpu_count,
             node_name: node_identity.name.clone(),
@@ -370,7 +374,7 @@ impl Options {
         let paths = Paths::new(&self.data_dir);
         ImageManager::new(
             &paths,
-            self.yard_executable.clone(),
+            self.subprogram_executable.clone(),
             self.images.clone(),
             cgroups.clone(),
         )

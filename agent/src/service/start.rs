@@ -150,7 +150,7 @@ impl AgentDaemon {
             shared_inputs: Arc::default(),
             outputs: crate::output_verifier::OutputVerifier::new(&paths),
             paths,
-            agent_executable: options.yard_executable.clone(),
+            agent_executable: options.subprogram_executable.clone(),
             gpus: crate::session::gpus::GpuSettings {
                 ids: options.gpu_ids,
                 cluster: startup.identity_file.cluster,
@@ -511,7 +511,7 @@ impl Startup {
         results_tx: watch::Sender<Vec<PathResult>>,
     ) {
         let checker = PathChecker {
-            yard_executable: options.yard_executable.clone(),
+            yard_executable: options.subprogram_executable.clone(),
             search_path: options.job_search_path.clone(),
             dropped_groups: session.temporary_mounts.account_policy.dropped_groups.clone(),
             requested_checks: session.path_checks.subscribe(),

@@ -10,7 +10,6 @@ use crate::output_verifier::{INTERRUPTED_OUTPUT_NOTE, LockedOutputs};
 use crate::uncopied_outputs::AttemptKey;
 use std::os::unix::fs::{PermissionsExt, lchown};
 use std::path::Path;
-use std::process::Stdio;
 use std::{fs, io};
 use tokio::process::Command;
 use tokio::task::spawn_blocking;
@@ -18,6 +17,7 @@ use yard_agent_base::logs::AttemptLogs;
 use yard_agent_base::output_record::{DeclaredOutput, OutputRecord, UndeclaredFiles};
 use yard_agent_base::output_size::has_no_files;
 use yard_agent_base::paths::Paths;
+use yard_agent_base::subprogram::Subprogram;
 use yard_agent_base::task_files::create_directories;
 use yard_agent_data::outputs::{
     COLLECTION_PLAN_FILE, CollectionPlan, CollectionWarnings, OutputSource, cluster_stored_outputs,
@@ -237,10 +237,12 @@ async fn run_collector(
     if let (Ok(()), Some((uid, gid, _))) = (create_result, &collection_plan.identity) {
         lchown(undeclared_dir, Some(*uid), Some(*gid))?;
     }
-    let mut command = Command::new(&staged.context.agent_executable);
-    command.arg("collect-outputs").arg(&staged.shim_dir).arg(&collection_plan.destination);
-    command.current_dir("/").env_clear();
-    let output = command.stdin(Stdio::null()).kill_on_drop(true).output().await?;
+    let request = Subprogram::CollectOutputs {
+        shim_dir: staged.shim_dir.clone(),
+        destination: collection_plan.destination.clone(),
+    };
+    let mut command = Command::from(request.command(&staged.context.agent_executable));
+    let output = command.kill_on_drop(true).output().await?;
     if !output.status.success() {
         let cause = String::from_utf8_lossy(&output.stderr);
         return Err(io::Error::other(format!("{} ({})", cause.trim(), output.status)));

@@ -28,6 +28,7 @@ use tonic::{Code, Status};
 use yard_agent_base::account::encode_account_argument;
 use yard_agent_base::output_record::{DeclaredOutput, OutputRecord};
 use yard_agent_base::output_size::{DirectorySize, directory_size};
+use yard_agent_base::subprogram::{PackMode, Subprogram};
 use yard_agent_data::outputs::cluster_stored_outputs;
 use yard_common::id::MemberId;
 use yard_core::agent::coordinators_by_log_replica_preference;
@@ -262,14 +263,10 @@ async fn write_archive(
     let file = rustix::fs::open(&path, flags, Mode::RUSR | Mode::WUSR);
     let file = File::from(file.map_err(|errno| describe_error(errno.into()))?);
     let _ = std::fs::remove_file(&path);
-    let mut command = Command::new(&context.agent_executable);
     let account = encode_account_argument(login.unwrap_or_default(), &context.dropped_groups);
-    // `pack` is the sub-program that prints the archive of a directory.
-    command.arg("pack").arg(account).arg(directory).current_dir("/").env_clear();
-    command
-        .stdin(Stdio::null())
-        .stdout(file.try_clone().map_err(describe_error)?)
-        .stderr(Stdio::piped());
+    let request = Subprogram::Pack { account, directory: directory.into(), mode: PackMode::Copy };
+    let mut command = Command::from(request.command(&context.agent_executable));
+    command.stdout(file.try_clone().map_err(describe_error)?).stderr(Stdio::piped());
     let child = command.kill_on_drop(true).spawn().map_err(describe_error)?;
     let pack_result = child.wait_with_output().await.map_err(describe_error)?;
     if pack_result.status.success() {

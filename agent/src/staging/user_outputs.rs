@@ -3,10 +3,10 @@
 
 use super::{Stage, StageFuture, StagedAssignment};
 use crate::uncopied_outputs::AttemptKey;
-use std::process::Stdio;
 use tokio::process::Command;
 use yard_agent_base::account::encode_account_argument;
 use yard_agent_base::result_paths;
+use yard_agent_base::subprogram::Subprogram;
 use yard_core::launch::{LaunchSpec, OutputDestination};
 
 pub(super) struct UserOutputsStage;
@@ -57,9 +57,10 @@ async fn flush(staged: &StagedAssignment) -> Result<(), String> {
         return Ok(());
     }
     let login = staged.shim_input.assignment.login.as_deref().unwrap_or_default();
-    let mut command = Command::new(&context.agent_executable);
-    command.arg("flush-results").arg(encode_account_argument(login, &context.dropped_groups));
-    command.args(paths).current_dir("/").env_clear().stdin(Stdio::null()).kill_on_drop(true);
+    let account = encode_account_argument(login, &context.dropped_groups);
+    let request = Subprogram::FlushResults { account, paths };
+    let mut command = Command::from(request.command(&context.agent_executable));
+    command.kill_on_drop(true);
     let output = command.output().await.map_err(|error| format!("cannot flush them: {error}"))?;
     if output.status.success() {
         Ok(())

@@ -109,6 +109,7 @@ pub(crate) async fn run(args: &AgentRunArgs, build: BuildInfo) -> Result<u8, Fai
     init_logging(args.log_json)?;
     let mut options = load_options(args.config.as_deref(), args.directory.as_deref())?;
     options.version = build.version.into();
+    options.subprogram_executable = "/proc/self/exe".into();
     match service::run(options).await {
         Ok(()) => Ok(0),
         Err(error) => Err(Failure::new(error.exit_code(), format_error_chain(&error), "")),

@@ -13,7 +13,7 @@ use rustix::process::{Signal, nice, set_parent_process_death_signal};
 use std::collections::BTreeSet;
 use std::fs::rename;
 use std::io::{self, Write};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 use yard_runtime::ownership::matches;
@@ -32,18 +32,14 @@ const LISTED_NAMES_MAX: usize = 1_024;
 /// The time between heartbeats.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Runs the sweeper with the arguments after the subcommand.
+/// Runs the sweeper.
 #[must_use]
-pub fn sweeper_main(mut arguments: impl Iterator<Item = String>) -> ExitCode {
-    let (Some(trash), None) = (arguments.next().map(PathBuf::from), arguments.next()) else {
-        eprintln!("usage: sweep DIRECTORY");
-        return ExitCode::from(crate::EXIT_USAGE);
-    };
+pub fn sweeper_main(trash: &Path) -> ExitCode {
     // Exit when the agent does, since a restarted agent starts its own sweeper.
     let _ = set_parent_process_death_signal(Some(Signal::KILL));
     // Lower the sweeper's CPU priority in favor of jobs.
     let _ = nice(10);
-    match sweep(&trash, &mut io::stdout().lock()) {
+    match sweep(trash, &mut io::stdout().lock()) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             eprintln!("cannot empty {}: {error}", trash.display());

@@ -28,9 +28,6 @@ use yard_agent_base::output_size::has_no_files;
 use yard_agent_base::tree::WalkRoot;
 use yard_agent_sys::{UnixIdentity, become_user};
 
-/// The exit code for invalid arguments: `EX_USAGE` of sysexits.h.
-const EXIT_USAGE: u8 = 64;
-
 /// Warnings for the user, by output name.
 pub type CollectionWarnings = BTreeMap<String, String>;
 
@@ -53,14 +50,10 @@ pub fn has_files_to_collect(plan: &CollectionPlan, shim_dir: &Path) -> bool {
         || plan.undeclared_files_root.as_ref().is_some_and(has_undeclared_files)
 }
 
-/// Runs `yard collect-outputs` with the arguments that follow the subcommand.
+/// Runs `yard collect-outputs`.
 #[must_use]
-pub fn main(mut arguments: impl Iterator<Item = String>) -> ExitCode {
-    let Some(shim_dir) = arguments.next() else {
-        eprintln!("usage: collect-outputs SHIM_DIRECTORY [DESTINATION]");
-        return ExitCode::from(EXIT_USAGE);
-    };
-    let result = Collector::open_and_drop_privileges(Path::new(&shim_dir), arguments.next())
+pub fn main(shim_dir: &Path, destination: String) -> ExitCode {
+    let result = Collector::open_and_drop_privileges(shim_dir, destination)
         .and_then(|collector| Ok(serde_json::to_writer(io::stdout(), &collector.collect())?));
     match result {
         Ok(()) => ExitCode::SUCCESS,
@@ -101,15 +94,10 @@ enum OutputLocation {
 impl Collector {
     /// Opens the directories that the collection plan names, and then switches this process to the
     /// job's user.
-    fn open_and_drop_privileges(
-        shim_dir: &Path,
-        destination: Option<String>,
-    ) -> io::Result<Collector> {
+    fn open_and_drop_privileges(shim_dir: &Path, destination: String) -> io::Result<Collector> {
         let mut plan = CollectionPlan::read(shim_dir)
             .ok_or_else(|| io::Error::other("cannot read the output collection plan"))?;
-        if let Some(destination) = destination {
-            plan.destination = destination;
-        }
+        plan.destination = destination;
         let scratch_directory = plan.open_base(shim_dir, BaseDirectory::Scratch);
         let writable_layer = plan.open_base(shim_dir, BaseDirectory::WritableLayer);
         let baseline = Baseline::open(shim_dir)?;

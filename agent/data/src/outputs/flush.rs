@@ -3,16 +3,16 @@
 
 use std::error::Error;
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use yard_agent_base::account::resolve_account_argument;
 use yard_agent_base::flush::FlushBatch;
 use yard_agent_sys::become_user;
 
-/// Runs `yard flush-results` with the arguments that follow the subcommand.
+/// Runs `yard flush-results`.
 #[must_use]
-pub fn main(arguments: impl Iterator<Item = String>) -> ExitCode {
-    match flush_as_user(arguments) {
+pub fn main(account: &str, paths: &[PathBuf]) -> ExitCode {
+    match flush_as_user(account, paths) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             eprintln!("{error}");
@@ -21,14 +21,13 @@ pub fn main(arguments: impl Iterator<Item = String>) -> ExitCode {
     }
 }
 
-fn flush_as_user(mut arguments: impl Iterator<Item = String>) -> Result<(), Box<dyn Error>> {
-    let account = arguments.next().ok_or("usage: flush-results ACCOUNT PATH...")?;
-    if let Some(identity) = resolve_account_argument(&account)? {
+fn flush_as_user(account: &str, paths: &[PathBuf]) -> Result<(), Box<dyn Error>> {
+    if let Some(identity) = resolve_account_argument(account)? {
         become_user(&identity)?;
     }
-    for path in arguments {
-        if let Some(error) = flush(Path::new(&path)).err().filter(is_lost_write) {
-            return Err(format!("cannot write {path} to disk: {error}").into());
+    for path in paths {
+        if let Some(error) = flush(path).err().filter(is_lost_write) {
+            return Err(format!("cannot write {} to disk: {error}", path.display()).into());
         }
     }
     Ok(())

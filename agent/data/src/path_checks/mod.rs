@@ -20,6 +20,8 @@ use tokio::process::Command;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
+use yard_agent_base::account::encode_account_argument;
+use yard_agent_base::subprogram::Subprogram;
 use yard_agent_sys::wall_ms;
 use yard_core::command::{AbsentPath, PathCheck, PathResult};
 use yard_runtime::shutdown::CancellationToken;
@@ -118,12 +120,14 @@ impl PathChecker {
             } else if processes.len() < CHECK_PROCESSES_MAX {
                 state.is_running = true;
                 state.due_at = now + Duration::from_millis(PATH_CHECK_TIMEOUT_MS);
-                let mut command = Command::new(&self.yard_executable);
-                command.args(program::command_arguments(
-                    check,
-                    &self.search_path,
-                    &self.dropped_groups,
-                ));
+                let login = check.login.as_deref().unwrap_or_default();
+                let request = Subprogram::CheckPath {
+                    account: encode_account_argument(login, &self.dropped_groups),
+                    must_be_mounted: check.must_be_mounted,
+                    search_path: self.search_path.to_string(),
+                    path: check.path.to_string(),
+                };
+                let command = request.command(&self.yard_executable).into();
                 processes.spawn(run_check(command, check.clone()));
             } else {
                 // Too many check processes are running, so postpone this check.
@@ -193,7 +197,7 @@ impl CheckState {
 
 /// Runs one check process to completion, without a timeout.
 async fn run_check(mut command: Command, check: PathCheck) -> CheckOutcome {
-    command.current_dir("/").env_clear().stdin(Stdio::null()).stderr(Stdio::null());
+    command.stderr(Stdio::null());
     let output = command.kill_on_drop(true).output().await;
     let stdout = output.ok().filter(|output| output.status.success()).map(|output| output.stdout);
     let result = stdout.map(|stdout| parse_output(&String::from_utf8_lossy(&stdout)));

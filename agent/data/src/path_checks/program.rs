@@ -1,12 +1,7 @@
-//! The process that checks one path. It is the internal subcommand `yard look LOGIN MOUNTED
-//! DIRECTORIES PATH`.
+//! The process that checks one path, `yard look`.
 //!
-//! `LOGIN` encodes the account of the user for whom the path is checked, and the groups to drop.
-//! `MOUNTED` is a flag: if it is not empty, `PATH` must be a mount point. Without the flag, a
-//! relative `PATH` is a program name, which is looked up in the search path `DIRECTORIES`.
-//!
-//! The process first switches to that account, since root may be unable to read a home directory on
-//! a network share. If the file system hangs, only this process blocks.
+//! The process first switches to the user's account, since root may be unable to read a home
+//! directory on a network share. If the file system hangs, only this process blocks.
 //!
 //! The output is the missing path and the reason, separated by a NUL byte, or nothing if the path
 //! exists.
@@ -14,36 +9,17 @@
 use nix::errno::Errno;
 use std::fs;
 use std::io::{self, ErrorKind, Write};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::ExitCode;
-use yard_agent_base::account::{encode_account_argument, resolve_account_argument};
+use yard_agent_base::account::resolve_account_argument;
 use yard_agent_base::mountinfo::{self, MountInfo};
 use yard_agent_sys::become_user;
-use yard_core::command::{AbsentPath, PathCheck};
+use yard_core::command::AbsentPath;
 
-/// The exit code for invalid arguments: `EX_USAGE` of sysexits.h.
-const EXIT_USAGE: u8 = 64;
-
-/// The command-line arguments of the process for a check.
-pub(super) fn command_arguments(
-    check: &PathCheck,
-    search_path: &str,
-    dropped_groups: &[String],
-) -> [String; 5] {
-    let mounted_flag = if check.must_be_mounted { "mounted" } else { "" };
-    let login = encode_account_argument(check.login.as_deref().unwrap_or_default(), dropped_groups);
-    ["look", &login, mounted_flag, search_path, &check.path].map(str::to_string)
-}
-
-/// Runs `yard look` with the arguments that follow the subcommand.
+/// Runs `yard look`.
 #[must_use]
-pub fn main(arguments: impl Iterator<Item = String>) -> ExitCode {
-    let arguments: Vec<String> = arguments.collect();
-    let [login, mounted_flag, search_path, path] = arguments.as_slice() else {
-        eprintln!("usage: look LOGIN MOUNTED DIRECTORIES PATH");
-        return ExitCode::from(EXIT_USAGE);
-    };
-    match run_check(login, !mounted_flag.is_empty(), search_path, path) {
+pub fn main(account: &str, must_be_mounted: bool, search_path: &str, path: &str) -> ExitCode {
+    match run_check(account, must_be_mounted, search_path, path) {
         Ok(None) => ExitCode::SUCCESS,
         Ok(Some(AbsentPath { path: absent_path, reason })) => {
             let write_result =
@@ -123,10 +99,7 @@ fn find_mount_problem(mounts: &[MountInfo], path: &str) -> Option<AbsentPath> {
 
 /// Returns `None` if a directory of `search_path` contains the program `name`.
 fn find_missing_program(search_path: &str, name: &str) -> Option<AbsentPath> {
-    let mut candidates =
-        search_path.split(':').map(|directory| PathBuf::from(directory).join(name));
-    let exists =
-        candidates.any(|candidate| candidate.metadata().is_ok_and(|metadata| metadata.is_file()));
+    let exists = which::which_in(name, Some(search_path), "/").is_ok();
     (!exists).then(|| absent_at(name, "is not in PATH"))
 }
 

@@ -33,6 +33,7 @@ use tokio::net::UnixStream;
 use tokio::process::{Child, Command};
 use tokio::time::{Instant, sleep, timeout};
 use yard_agent_base::cgroup::{CgroupLimits, CgroupSupport};
+use yard_agent_base::subprogram::Subprogram;
 use yard_agent_base::wire::{encode_frame, read_message_async};
 use yard_common::format_duration;
 
@@ -266,8 +267,9 @@ impl ReaderPool {
         let (agent_socket, reader_socket) = std::os::unix::net::UnixStream::pair()?;
         let variables =
             INHERITED_VARIABLES.iter().filter_map(|name| Some((name, std::env::var_os(name)?)));
-        let mut command = Command::new(&self.program);
-        command.arg("image-reader").args(cgroup.v2_directory()).current_dir(directory).env_clear();
+        let cgroups = cgroup.v2_directory().into_iter().map(Into::into).collect();
+        let mut command = Command::from(Subprogram::ImageReader { cgroups }.command(&self.program));
+        command.current_dir(directory);
         if setup.registry.is_some() {
             command.envs(variables);
         }

@@ -9,7 +9,7 @@ use crate::ImageFailure;
 use nix::sys::resource::{Resource, setrlimit};
 use std::io::{self, Write};
 use std::os::unix::net::UnixStream;
-use std::path::Path;
+use std::path::PathBuf;
 use std::process::ExitCode;
 use yard_agent_base::{cgroup, wire};
 use yard_agent_sys as sys;
@@ -56,9 +56,9 @@ impl ResponseWriter {
     }
 }
 
-/// Serves requests until the agent closes the socket. The arguments are the cgroups to join.
+/// Serves requests until the agent closes the socket.
 #[must_use]
-pub fn main(cgroup_paths: impl Iterator<Item = String>) -> ExitCode {
+pub fn main(cgroup_paths: &[PathBuf]) -> ExitCode {
     match serve(cgroup_paths) {
         Err(error) if error.kind() != io::ErrorKind::UnexpectedEof => {
             eprintln!("image-reader: {error}");
@@ -68,12 +68,13 @@ pub fn main(cgroup_paths: impl Iterator<Item = String>) -> ExitCode {
     }
 }
 
-fn serve(mut cgroup_paths: impl Iterator<Item = String>) -> io::Result<()> {
+fn serve(cgroup_paths: &[PathBuf]) -> io::Result<()> {
     let mut writer = ResponseWriter { socket: sys::take_stdin()?.into() };
     let ReaderSetup { run_as, registry: registry_access, volume } =
         wire::read_message(&mut writer.socket, MESSAGE_BYTES_MAX)?;
     cgroup_paths
-        .try_for_each(|cgroup_path| cgroup::enter(Path::new(&cgroup_path)))
+        .iter()
+        .try_for_each(|cgroup_path| cgroup::enter(cgroup_path))
         .map_err(io::Error::other)?;
     // Do not inherit the agent's protection from the OOM killer.
     let _ = std::fs::write("/proc/self/oom_score_adj", "0");

@@ -38,6 +38,8 @@ pub use gpus::ContainerGpus;
 pub use library_cache::{HUB_CACHE_DIRECTORY, LIBRARY_CACHE_MOUNT_POINT};
 pub use probe::probe_image_capabilities;
 
+pub use namespaces::run_user_namespace_child;
+
 use crate::store::{self, LAYER_ROOT_DIRECTORY};
 use crate::{Blame, ImageFailure, PulledImage};
 use host_paths::HostPaths;
@@ -280,14 +282,9 @@ impl ContainerRoot {
     }
 }
 
-/// Runs `yard image-root`. The argument is the file with the [`RootFsRequest`].
-///
-/// To get a user namespace without entering it, `yard image-root` starts a child of itself without
-/// an argument. That child only creates the namespace, and keeps it alive until the parent has
-/// opened it.
+/// Runs `yard image-root`, with the [`RootFsRequest`] in the file at `path`.
 #[must_use]
-pub fn main(mut arguments: impl Iterator<Item = String>) -> ExitCode {
-    let Some(path) = arguments.next() else { return namespaces::run_user_namespace_child() };
+pub fn main(path: &Path) -> ExitCode {
     // The job's own umask applies only to the files that its ranks create.
     umask(Mode::from_bits_truncate(0o022));
     let request =
@@ -311,7 +308,14 @@ pub fn main(mut arguments: impl Iterator<Item = String>) -> ExitCode {
 
 /// Returns a function that converts an error into the node's failure to perform `action`.
 fn to_node_error<E: Into<io::Error>>(action: &str) -> impl Fn(E) -> ImageFailure {
-    move |error| ImageFailure::node_error(format!("the node cannot {action}: {}", error.into()))
+    move |error| {
+        let error: io::Error = error.into();
+        ImageFailure::node_error(match error.raw_os_error() {
+            // The kernel lacks one of the mount system calls.
+            Some(nix::libc::ENOSYS) => "images need Linux 5.12 or later".into(),
+            _ => format!("the node cannot {action}: {error}"),
+        })
+    }
 }
 
 /// A note for the user that the job's own temporary directory hides `names`, the image's files in

@@ -12,7 +12,8 @@ use rustix::thread::{
 use std::fs::{self, File};
 use std::io::{self, Read, Write};
 use std::os::fd::OwnedFd;
-use std::process::{Command, ExitCode, Stdio};
+use std::process::{ExitCode, Stdio};
+use yard_agent_base::subprogram::{OWN_EXECUTABLE, Subprogram};
 
 /// Enters a new mount namespace, and returns it. Also returns a user namespace for the ranks in two
 /// cases: the agent is not root, or the ranks run as root in the container although the job's user
@@ -109,10 +110,8 @@ fn write_id_maps(process: &str, (uid_map, gid_map): (String, String)) -> io::Res
 /// Creates a user namespace with these uid and gid maps, without entering it. The process that
 /// creates a namespace always enters it, so a child process does the work.
 fn create_user_namespace(id_maps: (String, String)) -> io::Result<OwnedFd> {
-    // Without further arguments, `yard image-root` runs `run_user_namespace_child`.
-    let mut command = Command::new("/proc/self/exe");
-    let mut child =
-        command.arg("image-root").stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
+    let mut command = Subprogram::HoldUserNamespace.command(OWN_EXECUTABLE.as_ref());
+    let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
     let is_ready =
         child.stdout.take().is_some_and(|mut stdout| stdout.read_exact(&mut [0]).is_ok());
     let user_namespace = if is_ready {
@@ -125,9 +124,10 @@ fn create_user_namespace(id_maps: (String, String)) -> io::Result<OwnedFd> {
     user_namespace
 }
 
-/// The child process of [`create_user_namespace`]: creates a user namespace, writes one byte to
+/// The child process of `create_user_namespace`: creates a user namespace, writes one byte to
 /// standard output to show that it is ready, and exits when its standard input closes.
-pub(super) fn run_user_namespace_child() -> ExitCode {
+#[must_use]
+pub fn run_user_namespace_child() -> ExitCode {
     let unshare_result = unshare(CloneFlags::CLONE_NEWUSER).map_err(io::Error::from);
     let write_result = unshare_result.and_then(|()| io::stdout().write_all(b"\n"));
     match write_result.and_then(|()| io::stdin().read(&mut [0])) {

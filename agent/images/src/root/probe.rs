@@ -12,10 +12,10 @@ use std::os::fd::OwnedFd;
 use std::os::unix::fs::DirBuilderExt;
 use std::os::unix::net::UnixDatagram;
 use std::path::{Path, PathBuf};
-use std::process::Command;
 use std::time::{Duration, Instant};
 use yard_agent_base::helper::STANDALONE_HELPER_EXECUTABLE;
 use yard_agent_base::paths::Paths;
+use yard_agent_base::subprogram::Subprogram;
 use yard_agent_base::tree::remove;
 use yard_common::limits::{IMAGE_NOTE_PREFIX, LABEL_BYTES_MAX};
 use yard_core::command::{Capability, capability};
@@ -134,9 +134,9 @@ fn run_probe(
     let request_path = path_of(request_file_name);
     fs::write(&request_path, minicbor::to_vec(request).map_err(io::Error::other)?)?;
     let (receiving_socket, child_socket) = UnixDatagram::pair()?;
-    let mut command = Command::new(agent_executable);
-    let output =
-        command.args(["image-root", &request_path]).stdin(OwnedFd::from(child_socket)).output()?;
+    let mut command =
+        Subprogram::ImageRoot { request_file: request_path.into() }.command(agent_executable);
+    let output = command.stdin(OwnedFd::from(child_socket)).output()?;
     // The child has sent the descriptor of the root's mount namespace over the socket. Closing both
     // sockets destroys that namespace; `command` still owns `child_socket`.
     drop((receiving_socket, command));
@@ -144,8 +144,6 @@ fn run_probe(
     let stderr = String::from_utf8_lossy(&output.stderr);
     let reason = stderr.trim().trim_start_matches(IMAGE_NOTE_PREFIX);
     Ok((!output.status.success()).then(|| match reason {
-        // Error 38 is `ENOSYS`: the kernel lacks one of the mount system calls.
-        _ if reason.contains("os error 38") => "images need Linux 5.12 or later".into(),
         "" => format!("the container setup check failed ({})", output.status),
         reason => reason.to_string(),
     }))

@@ -11,6 +11,7 @@ use std::path::{Path, PathBuf};
 use yard_agent_base::paths::assignment_tag;
 use yard_agent_base::prepare_error::PrepareError;
 use yard_agent_base::shim_dir::METRICS_SOCKET;
+use yard_agent_base::subprogram::Subprogram;
 use yard_agent_sys::EXTRA_FD;
 use yard_core::launch::MetricSources;
 
@@ -82,11 +83,10 @@ impl Sandbox {
         write_result.map_err(|source| PrepareError::FileAccess { path, source })
     }
 
-    /// Describes the process that runs `yard read-metrics SUBCOMMAND`; `None` if this node runs no
-    /// reader.
+    /// Describes the process that runs `yard read-metrics`; `None` if this node runs no reader.
     pub(crate) fn metric_reader_process(
         &self,
-        subcommand: &str,
+        request: &Subprogram,
     ) -> Result<Option<Process>, PrepareError> {
         if self.local_metric_sources().is_none() {
             return Ok(None);
@@ -101,7 +101,7 @@ impl Sandbox {
             ))?],
             workdir: Some(c"/".into()),
             gets_image_root: true,
-            ..self.yard_program_process(&["yard", "read-metrics", subcommand])?
+            ..self.yard_program_process(request)?
         }))
     }
 }

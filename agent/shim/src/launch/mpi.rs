@@ -18,6 +18,7 @@ use std::fs::File;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use yard_agent_base::prepare_error::PrepareError;
+use yard_agent_base::subprogram::Subprogram;
 use yard_agent_sys::{CpuBinding, EXTRA_FD, FsIdentityGuard, PmixNamespace};
 use yard_common::id::{AttemptNumber, TaskIndex};
 use yard_core::launch::{MpiKind, MpiOptions, StartMode};
@@ -180,9 +181,9 @@ impl Sandbox {
         ] {
             variables.insert(name.into(), value.into());
         }
-        let argv = ["yard".into(), "pmix-server".into(), library.to_string_lossy().into_owned()];
+        let request = Subprogram::PmixServer { library: library.into() };
         let server =
-            new_yard_process(&argv, &variables, context.log_files.stream_paths("prepare"))?;
+            new_yard_process(&request, &variables, context.log_files.stream_paths("prepare"))?;
         let tmp_directory = job_env.get("TMPDIR").map_or("/tmp", String::as_str);
         // Include the node's index, since several nodes may share `tmp_directory`.
         namespace.directory =

@@ -111,13 +111,8 @@ fn display_name(kind: MpiKind) -> &'static str {
     }
 }
 
-/// Parses the name of a kind of MPI, as job files spell it.
-pub(crate) fn parse_kind(text: &str) -> Option<MpiKind> {
-    [MpiKind::Openmpi, MpiKind::Mpich].into_iter().find(|kind| name_in_job_files(*kind) == text)
-}
-
 /// The name of a kind of MPI, as job files spell it.
-pub(super) fn name_in_job_files(kind: MpiKind) -> &'static str {
+fn name_in_job_files(kind: MpiKind) -> &'static str {
     match kind {
         MpiKind::Openmpi => "openmpi",
         MpiKind::Mpich => "mpich",

@@ -15,7 +15,7 @@ mod message;
 mod program;
 
 pub use message::{WriterReply, WriterRequest};
-pub use program::main;
+pub use program::{create_subdirectory, run_writer};
 
 use minicbor::{Decode, Encode};
 use std::path::Path;

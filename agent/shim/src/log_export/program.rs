@@ -26,27 +26,11 @@ use yard_agent_base::wire::{encode_frame, read_frame};
 use yard_agent_sys::{UnixIdentity, become_user};
 use yard_common::limits::LOG_EXPORT_MESSAGE_BYTES_MAX;
 
-/// The exit code for wrong arguments, `EX_USAGE` of `sysexits.h`.
-const EXIT_USAGE: u8 = 64;
-
-/// Runs the program with the arguments after the subcommand's name.
-#[must_use]
-pub fn main(arguments: impl Iterator<Item = String>) -> ExitCode {
-    let arguments: Vec<String> = arguments.collect();
-    match arguments.as_slice() {
-        [] => run_writer(),
-        [directory, subdirectory, node] => create_subdirectory(directory, subdirectory, node),
-        _ => {
-            eprintln!("usage: deliver [DIR SUBDIR NODE]");
-            ExitCode::from(EXIT_USAGE)
-        }
-    }
-}
-
 /// Creates the attempt's subdirectory, and prints any error. The shim runs this before the ranks
 /// start, and a failure exit code fails the attempt. After a transient error, the exit code is 0:
 /// the logs stay on the node in the meantime.
-fn create_subdirectory(directory_path: &str, subdirectory: &str, node: &str) -> ExitCode {
+#[must_use]
+pub fn create_subdirectory(directory_path: &str, subdirectory: &str, node: &str) -> ExitCode {
     let result = ExportDirectory::open(Path::new(directory_path))
         .and_then(|directory| directory.open_subdirectory(subdirectory).map(drop));
     let Err(error) = result else { return ExitCode::SUCCESS };
@@ -68,7 +52,8 @@ fn create_subdirectory(directory_path: &str, subdirectory: &str, node: &str) -> 
 }
 
 /// Serves the agent's requests until stdin is closed.
-fn run_writer() -> ExitCode {
+#[must_use]
+pub fn run_writer() -> ExitCode {
     match serve() {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {

@@ -73,18 +73,25 @@ pub(crate) struct MetricReaderConfig {
     pub(crate) baseline_positions: BTreeMap<String, ReadPosition>,
 }
 
-/// Runs the helper. The first of `arguments` is the mode, `baseline` or `follow`.
+/// Runs the helper in the mode `baseline`.
 #[must_use]
-pub fn main(mut arguments: impl Iterator<Item = String>) -> ExitCode {
+pub fn baseline_main() -> ExitCode {
+    run(save_baseline)
+}
+
+/// Runs the helper in the mode `follow`.
+#[must_use]
+pub fn follow_main() -> ExitCode {
+    run(|config| follow_sources(&config))
+}
+
+fn run(mode: impl FnOnce(MetricReaderConfig) -> io::Result<()>) -> ExitCode {
     // Block all signals. A stop signal is meant for the ranks, and this process must still read
     // their last values.
     let _ = SigSet::all().thread_block();
     // The configuration arrives on stdin in the same way as the request of a cache helper. This
     // helper writes no response lines.
-    let result = read_request().and_then(|(config, _)| match arguments.next().as_deref() {
-        Some("baseline") => save_baseline(config),
-        _ => follow_sources(&config),
-    });
+    let result = read_request().and_then(|(config, _)| mode(config));
     let Err(error) = result else { return ExitCode::SUCCESS };
     eprintln!("metrics: cannot read the job's metrics: {error}");
     ExitCode::FAILURE

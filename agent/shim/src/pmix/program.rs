@@ -29,17 +29,11 @@ const IGNORED_SIGNALS: [Signal; 6] = [
     Signal::SIGUSR1,
     Signal::SIGUSR2,
 ];
-/// The exit code for invalid arguments (`EX_USAGE`).
-const EXIT_USAGE: u8 = 64;
 
-/// Runs the server until the shim closes the socket. `arguments` are those after `pmix-server`.
+/// Runs the server until the shim closes the socket.
 #[must_use]
-pub fn main(mut arguments: impl Iterator<Item = String>) -> ExitCode {
-    let Some(library_path) = arguments.next() else {
-        eprintln!("usage: pmix-server LIBRARY");
-        return ExitCode::from(EXIT_USAGE);
-    };
-    match run(Path::new(&library_path)) {
+pub fn main(library_path: &Path) -> ExitCode {
+    match run(library_path) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             eprintln!("pmix-server: {error}");

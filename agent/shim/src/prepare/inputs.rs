@@ -16,6 +16,7 @@ use yard_agent_base::disk;
 use yard_agent_base::paths::Paths;
 use yard_agent_base::prepare_error::PrepareError;
 use yard_agent_base::shim_dir::{JOB_INPUT_NOTES_FILE, JOB_INPUTS_DIR};
+use yard_agent_base::subprogram::Subprogram;
 use yard_agent_data::inputs::{
     Input, InputsRequest, Location, PublicVolumePath, RESPONSE_ABSENT, RESPONSE_MISSING_ON_NODE,
     RESPONSE_PRIVATE, cached_file_name, job_input_path,
@@ -59,7 +60,7 @@ impl Step for CheckInputs {
         // as the copy to the account's own cache.
         let request_file = write_request_file(sandbox, CacheKind::Inputs, resolve_inputs(sandbox))?;
         Ok(Some(StepProgram {
-            process: user_helper_process(sandbox, "find-inputs", request_file)?,
+            process: user_helper_process(sandbox, &Subprogram::FindInputs, request_file)?,
             name: "the input check",
             timeout_ms: CHECK_TIMEOUT_MS,
             timeout_message: format!(
@@ -109,7 +110,7 @@ impl Step for CopyToSharedCache {
         }
         let request_file =
             write_request_file(sandbox, CacheKind::PublicInputs, resolve_inputs(sandbox))?;
-        let process = sandbox.root_helper_process("copy-public-inputs", request_file)?;
+        let process = sandbox.root_helper_process(&Subprogram::CopyPublicInputs, request_file)?;
         Ok(Some(copy_program(process, "the copy to the shared input cache")))
     }
 }
@@ -135,7 +136,7 @@ impl Step for CopyToAccountCache {
             return Ok(None);
         }
         let request_file = write_request_file(sandbox, CacheKind::Inputs, inputs)?;
-        let process = user_helper_process(sandbox, "copy-inputs", request_file)?;
+        let process = user_helper_process(sandbox, &Subprogram::CopyInputs, request_file)?;
         Ok(Some(copy_program(process, "the copy to the input cache")))
     }
 }
@@ -197,10 +198,10 @@ fn set_input_variables(sandbox: &mut Sandbox, input: &Input, path: &str) {
 /// Builds a process that runs a `yard` subcommand as the job's user, with the request on stdin.
 fn user_helper_process(
     sandbox: &Sandbox,
-    subcommand: &str,
+    request: &Subprogram,
     request_file: File,
 ) -> Result<Process, PrepareError> {
-    let process = sandbox.yard_program_process(&["yard", subcommand])?;
+    let process = sandbox.yard_program_process(request)?;
     Ok(Process { stdin: Some(request_file), workdir: Some(c"/".into()), ..process })
 }
 

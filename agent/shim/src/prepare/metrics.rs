@@ -4,6 +4,7 @@
 use super::{Step, StepProgram};
 use crate::launch::Sandbox;
 use yard_agent_base::prepare_error::PrepareError;
+use yard_agent_base::subprogram::Subprogram;
 use yard_common::cause::PrepareStep;
 
 pub(super) struct RecordMetricBaseline;
@@ -18,14 +19,17 @@ impl Step for RecordMetricBaseline {
     }
 
     fn build_program(&self, sandbox: &Sandbox) -> Result<Option<StepProgram>, PrepareError> {
-        Ok(sandbox.metric_reader_process("baseline")?.map(|process| StepProgram {
-            process,
-            name: "the scan of the metric files",
-            timeout_ms: sandbox.launch.prepare_timeout_ms.unwrap_or(u64::MAX),
-            timeout_message: "metrics: scanning the files took longer than prepare_timeout".into(),
-            // The scan has no failure category of its own, and is reported like a failed mount.
-            failure_kind: PrepareStep::Mount,
-            prints_own_error: true,
+        Ok(sandbox.metric_reader_process(&Subprogram::SaveMetricBaseline)?.map(|process| {
+            StepProgram {
+                process,
+                name: "the scan of the metric files",
+                timeout_ms: sandbox.launch.prepare_timeout_ms.unwrap_or(u64::MAX),
+                timeout_message: "metrics: scanning the files took longer than prepare_timeout"
+                    .into(),
+                // The scan has no failure category of its own, and is reported like a failed mount.
+                failure_kind: PrepareStep::Mount,
+                prints_own_error: true,
+            }
         }))
     }
 }

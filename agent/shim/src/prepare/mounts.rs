@@ -7,6 +7,7 @@ use super::{Step, StepProgram};
 use crate::launch::Sandbox;
 use std::fs::File;
 use yard_agent_base::prepare_error::PrepareError;
+use yard_agent_base::subprogram::Subprogram;
 use yard_agent_volumes::mounts::{BIND_LIST_FILE, JOB_MOUNT_ROOT_DIR};
 use yard_common::cause::PrepareStep;
 use yard_common::format_duration;
@@ -44,7 +45,7 @@ impl Step for MountVolumes {
         let bind_list_file =
             File::open(&path).map_err(|source| PrepareError::FileAccess { path, source })?;
         Ok(Some(StepProgram {
-            process: sandbox.root_helper_process("bind-volumes", bind_list_file)?,
+            process: sandbox.root_helper_process(&Subprogram::BindVolumes, bind_list_file)?,
             name: "the volume mount helper",
             timeout_ms: MOUNT_TIMEOUT_MS,
             timeout_message: format!(

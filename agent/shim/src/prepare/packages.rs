@@ -7,6 +7,7 @@ use std::path::PathBuf;
 use yard_agent_base::cache::{self, CacheKind, create_account_directory};
 use yard_agent_base::paths::Paths;
 use yard_agent_base::prepare_error::PrepareError;
+use yard_agent_base::subprogram::Subprogram;
 use yard_agent_data::packages::{Activation, ENVIRONMENT_DIRECTORY, EnvironmentRequest};
 use yard_common::cause::PrepareStep;
 use yard_common::format_duration;
@@ -40,7 +41,7 @@ impl Step for InstallPackages {
         let timeout_text = format_duration(sandbox.launch.prepare_timeout_ms.unwrap_or(0));
         Ok(Some(StepProgram {
             process: sandbox.yard_process_in_job_environment(
-                "python-packages",
+                &Subprogram::PythonPackages,
                 request_file,
                 c_string(&code_directory)?,
             )?,

@@ -7,6 +7,7 @@ use std::io;
 use std::path::Path;
 use yard_agent_base::prepare_error::PrepareError;
 use yard_agent_base::secret_files::{NO_TMPFS_MESSAGE, SecretDirectory, Secrets};
+use yard_agent_base::subprogram::Subprogram;
 use yard_agent_base::task_files::create_directories;
 use yard_common::cause::PrepareStep;
 use yard_runtime::mask::Masker;
@@ -59,15 +60,13 @@ impl Step for PassSecrets {
     fn build_program(&self, sandbox: &Sandbox) -> Result<Option<StepProgram>, PrepareError> {
         let file_secrets =
             sandbox.launch.secrets.iter().filter(|secret| !secret.is_value_in_variable);
-        let names: Vec<&str> = file_secrets.map(|secret| &*secret.name).collect();
+        let names: Vec<String> = file_secrets.map(|secret| secret.name.to_string()).collect();
         if names.is_empty() {
             return Ok(None);
         }
         let directory = secret_directory(sandbox)?;
-        let files_path = directory.files_dir();
-        let files_path = files_path.to_string_lossy();
-        let arguments = [&["yard", "secret-files", &*files_path], &names[..]].concat();
-        let mut process = sandbox.yard_program_process(&arguments)?;
+        let request = Subprogram::SecretFiles { directory: directory.files_dir(), names };
+        let mut process = sandbox.yard_program_process(&request)?;
         process.stdin = Some(directory.open_values().map_err(secret_error)?);
         process.workdir = Some(c"/".into());
         Ok(Some(StepProgram {

@@ -10,24 +10,23 @@
 
 use super::run::Shim;
 use crate::limits::{FAILURE_SAMPLING_MS_MAX, SIBLING_RANK_GRACE_MS};
-use data_encoding::HEXLOWER;
 use minicbor::{Decode, Encode};
 use nix::libc;
+use rustix::fs::{MemfdFlags, memfd_create};
+use std::fs::File;
 use std::io::{self, Write};
-use std::os::unix::process::CommandExt;
-use std::process::{Command, ExitCode, Stdio};
+use std::process::{ExitCode, Stdio};
+use yard_agent_base::cache::read_request;
 use yard_agent_base::logs::{AttemptLogs, LogPiece, StreamKind, WriterId};
 use yard_agent_base::paths::Paths;
 use yard_agent_base::process;
 use yard_agent_base::shim_dir::log;
+use yard_agent_base::subprogram::{OWN_EXECUTABLE, Subprogram};
 use yard_agent_stacks::StackRequest;
 use yard_agent_sys as sys;
 use yard_common::id::{AttemptNumber, JobId, TaskIndex};
 use yard_watchdog::errors::{ErrorKind, LogTail, Postmortem};
 use yard_watchdog::probe::ProbeAnswer;
-
-/// The name of the sub-program of `yard` that must call [`main`].
-pub const SUBPROGRAM: &str = "keep-stacks";
 
 /// A task that has run for less than this is not sampled: no collective can have timed out yet.
 const RUNTIME_MS_MIN: u64 = 3_000;
@@ -36,8 +35,7 @@ const RUNTIME_MS_MIN: u64 = 3_000;
 const OVERHEAD_MS: u64 = 200;
 /// How much of the failed rank's stderr is searched for a timeout or a network error.
 const STDERR_TAIL_BYTES: usize = 32 * 1_024;
-/// The most processes that are listed in a request. The request must fit in one command-line
-/// argument.
+/// The most processes that are listed in a request.
 const PIDS_MAX: usize = 4_096;
 
 /// The shim's state for supervising the sampling process of one task.
@@ -49,7 +47,7 @@ pub(super) struct FailureSampling {
     pub(super) signal_at_ms: Option<u64>,
 }
 
-/// The argument of the sampling process, in CBOR and hexadecimal.
+/// The standard input of the sampling process.
 #[derive(Debug, Encode, Decode)]
 struct Request {
     #[n(0)]
@@ -179,12 +177,11 @@ impl Shim {
     }
 }
 
-/// Runs the sampling process with the arguments after the subcommand's name.
+/// Runs the sampling process.
 #[must_use]
-pub fn main(mut arguments: impl Iterator<Item = String>) -> ExitCode {
-    let bytes = arguments.next().and_then(|argument| HEXLOWER.decode(argument.as_bytes()).ok());
-    let Some(request) = bytes.and_then(|bytes| minicbor::decode::<Request>(&bytes).ok()) else {
-        eprintln!("{SUBPROGRAM}: invalid request");
+pub fn main() -> ExitCode {
+    let Ok((request, _)) = read_request::<Request>() else {
+        eprintln!("cannot keep the stacks: invalid request");
         return ExitCode::FAILURE;
     };
     let (job, task, attempt) = request.attempt;
@@ -211,9 +208,10 @@ pub fn main(mut arguments: impl Iterator<Item = String>) -> ExitCode {
 
 /// Starts the sampling process, which the shim reaps like any other child.
 fn start_sampling_process(request: &Request) -> io::Result<i32> {
-    let argument = HEXLOWER.encode(&minicbor::to_vec(request).map_err(io::Error::other)?);
-    let mut command = Command::new("/proc/self/exe");
-    command.arg0("yard").args([SUBPROGRAM, &argument]).stdin(Stdio::null()).stdout(Stdio::null());
+    let mut input = File::from(memfd_create("request", MemfdFlags::CLOEXEC)?);
+    input.write_all(&minicbor::to_vec(request).map_err(io::Error::other)?)?;
+    let mut command = Subprogram::KeepStacks.command(OWN_EXECUTABLE.as_ref());
+    command.envs(yard_agent_stacks::py_spy_path_env_var()).stdin(input).stdout(Stdio::null());
     i32::try_from(command.spawn()?.id()).map_err(io::Error::other)
 }
 

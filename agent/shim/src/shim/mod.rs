@@ -73,7 +73,6 @@ pub use prefetch::main as prefetch_packages_main;
 pub use saved_report::{checkpoint_accepted_at, read_checkpoint, read_progress};
 pub use standby::assign_standby;
 
-use std::ffi::OsString;
 use std::path::PathBuf;
 use std::process::ExitCode;
 use yard_agent_base::shim_dir::log;
@@ -87,12 +86,11 @@ pub const SHIMS_CGROUP: &str = "shims";
 /// Enters these cgroups, and waits for an assignment from the agent, whose connection is stdin.
 /// Then runs the assignment until the agent commands the shim to exit.
 #[must_use]
-pub fn main(cgroups: impl Iterator<Item = OsString>) -> ExitCode {
-    let run =
-        || match startup::set_up_and_wait_for_assignment(cgroups.map(PathBuf::from).collect())? {
-            Some(shim_startup) => startup::start_assignment(shim_startup)?.run(),
-            None => Ok(()),
-        };
+pub fn main(cgroups: Vec<PathBuf>) -> ExitCode {
+    let run = || match startup::set_up_and_wait_for_assignment(cgroups)? {
+        Some(shim_startup) => startup::start_assignment(shim_startup)?.run(),
+        None => Ok(()),
+    };
     match run() {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {

@@ -39,8 +39,6 @@ const WATCH_DURATION_MAX: Duration = Duration::from_secs(600);
 const CONNECT_GRACE: Duration = Duration::from_secs(2);
 /// The watcher's exit code if a rank has loaded a different MPI.
 const EXIT_MISMATCH: u8 = 3;
-/// The exit code for invalid arguments (`EX_USAGE`).
-const EXIT_USAGE: u8 = 64;
 
 /// The shim's state for supervising the watcher process.
 #[derive(Debug)]
@@ -117,14 +115,10 @@ impl Shim {
     }
 }
 
-/// Runs the watcher with the arguments after the subcommand's name.
+/// Runs the watcher.
 #[must_use]
-pub fn main(mut arguments: impl Iterator<Item = String>) -> ExitCode {
-    let Some(expected_kind) = arguments.next().as_deref().and_then(mpi_kind::parse_kind) else {
-        eprintln!("usage: mpi-watch openmpi|mpich [LIBRARY]");
-        return ExitCode::from(EXIT_USAGE);
-    };
-    let expected_library = arguments.next().and_then(|path| std::fs::canonicalize(path).ok());
+pub fn main(expected_kind: MpiKind, expected_library: Option<PathBuf>) -> ExitCode {
+    let expected_library = expected_library.and_then(|path| std::fs::canonicalize(path).ok());
     let shim_pid = getppid();
     let started_at = Instant::now();
     let mut poll_interval = POLL_INTERVAL_MIN;

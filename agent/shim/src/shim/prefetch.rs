@@ -27,9 +27,8 @@ const POLL_INTERVAL_MS: u8 = 20;
 
 /// Runs `yard prefetch-packages`.
 #[must_use]
-pub fn main(mut arguments: impl Iterator<Item = String>) -> ExitCode {
-    let directory = arguments.next().ok_or_else(|| "the directory is missing".to_string());
-    match directory.and_then(|directory| run_steps(Path::new(&directory))) {
+pub fn main(directory: &Path) -> ExitCode {
+    match run_steps(directory) {
         Ok(()) => ExitCode::SUCCESS,
         Err(reason) => {
             // Ignore a failed write: the agent may have exited.

@@ -23,6 +23,7 @@ use tokio::time::{Instant, sleep, timeout};
 use tonic::Streaming;
 use yard_agent_base::account::{Account, AccountPolicy, resolve_account};
 use yard_agent_base::cgroup::CgroupSupport;
+use yard_agent_base::subprogram::Subprogram;
 use yard_agent_base::wire::{frame_of, read_frame_async};
 use yard_agent_volumes::mounts::{failed_upload_messages, find_kind, flush_volume, release_volume};
 use yard_agent_volumes::temporary_mounts::{VolumeSource, resolve_volume};
@@ -258,8 +259,8 @@ pub(super) async fn run_helper(
     replies: &ReplySender,
     client_messages: Option<&mut Streaming<CoordinatorDataMessage>>,
 ) -> Result<(), ServeError> {
-    let mut command = Command::new(agent_executable);
-    command.arg("file-access").env_clear().current_dir("/").process_group(0).kill_on_drop(true);
+    let mut command = Command::from(Subprogram::FileAccess.command(agent_executable));
+    command.process_group(0).kill_on_drop(true);
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null());
     let start_error =
         |error: io::Error| DataError::io(format!("cannot start the file access process: {error}"));

@@ -12,7 +12,7 @@ use super::monitor::TaskAttempt;
 use nix::errno::Errno;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
 use tokio::io::AsyncWriteExt;
@@ -24,6 +24,7 @@ use yard_agent_base::logs::{
     enforce_attempt_size_limits,
 };
 use yard_agent_base::paths::Paths;
+use yard_agent_base::subprogram::Subprogram;
 use yard_agent_base::wire::{encode_frame, read_message_async};
 use yard_agent_shim::log_export::{ExportTarget, LogExport, WriterReply, WriterRequest};
 use yard_common::limits::{
@@ -397,10 +398,9 @@ struct WriterProcess {
 }
 
 impl WriterProcess {
-    async fn start(agent_executable: &PathBuf, target: &ExportTarget) -> io::Result<WriterProcess> {
-        let mut command = Command::new(agent_executable);
-        // `deliver` is the sub-program that writes exported logs.
-        command.arg("deliver").env_clear().current_dir("/").process_group(0).kill_on_drop(true);
+    async fn start(agent_executable: &Path, target: &ExportTarget) -> io::Result<WriterProcess> {
+        let mut command = Command::from(Subprogram::WriteLogs.command(agent_executable));
+        command.process_group(0).kill_on_drop(true);
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null());
         let mut child = command.spawn()?;
         let broken_pipe = || io::Error::from(io::ErrorKind::BrokenPipe);

@@ -15,6 +15,7 @@ use tokio::time::{Instant, sleep, timeout};
 use yard_agent_base::paths::{assignment_tag, spare_tag};
 use yard_agent_base::secret_files;
 use yard_agent_base::shim_dir::SPARE_SCRATCH_DIR;
+use yard_agent_base::subprogram::Subprogram;
 use yard_agent_shim::launch::assignment_marker;
 use yard_core::agent::AssignmentId;
 use yard_runtime::shutdown::CancellationToken;
@@ -28,8 +29,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 pub(super) async fn install(prefetch: &Prefetch, staged: &StagedAssignment) -> Result<(), String> {
     // The URL of a private index may refer to a secret.
     prefetch.fetch_stage(&SecretsStage, staged).await?;
-    let mut command = Command::new(&staged.context.agent_executable);
-    command.arg("prefetch-packages").arg(&staged.shim_dir).kill_on_drop(true);
+    let request = Subprogram::PrefetchPackages { directory: staged.shim_dir.clone() };
+    let mut command = Command::from(request.command(&staged.context.agent_executable));
+    command.kill_on_drop(true);
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut child =
         command.spawn().map_err(|error| format!("cannot start the installation: {error}"))?;

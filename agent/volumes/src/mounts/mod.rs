@@ -57,6 +57,7 @@ use tokio::time::{Instant, sleep, timeout};
 use yard_agent_base::paths::{Paths, parse_assignment_tag};
 use yard_agent_base::prepare_error::EXIT_JOB_ERROR;
 use yard_agent_base::process;
+use yard_agent_base::subprogram::Subprogram;
 use yard_core::launch::MountSpec;
 use yard_runtime::digest::Sha256;
 
@@ -247,9 +248,10 @@ pub async fn run_helper_with_options(
     time_limit: Duration,
     should_await_exit: bool,
 ) -> HelperResult {
-    let mut command = Command::new(yard_executable);
-    command.arg("mount-volume").arg((time_limit + SELF_KILL_MARGIN).as_secs().to_string());
-    command.env_clear().current_dir("/").process_group(0).kill_on_drop(true);
+    let time_limit_s = (time_limit + SELF_KILL_MARGIN).as_secs();
+    let mut command =
+        Command::from(Subprogram::MountVolume { time_limit_s }.command(yard_executable));
+    command.process_group(0).kill_on_drop(true);
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut child = match command.spawn() {
         Ok(child) => child,

@@ -124,7 +124,7 @@ pub struct MountRequest {
     #[n(3)]
     pub cgroup_dirs: Vec<String>,
     /// The path of the client's write-back cache on the agent's disk, without the timestamp that
-    /// the helper appends. Empty in a request from an older agent.
+    /// the helper appends.
     #[n(4)]
     #[cbor(default)]
     pub cache_prefix: String,
@@ -136,13 +136,11 @@ pub struct MountRequest {
     pub proxy: Option<Proxy>,
 }
 
-/// The entry point of `yard mount-volume`. The argument is a time limit in seconds, which the
-/// helper enforces itself in case the agent dies.
+/// The entry point of `yard mount-volume`. The helper enforces the time limit itself, in case the
+/// agent dies.
 #[must_use]
-pub fn main(mut arguments: impl Iterator<Item = String>) -> ExitCode {
-    if let Some(seconds) = arguments.next().and_then(|text| text.parse().ok()) {
-        kill_own_group_after(Duration::from_secs(seconds));
-    }
+pub fn main(time_limit_s: u64) -> ExitCode {
+    kill_own_group_after(Duration::from_secs(time_limit_s));
     let mut request_bytes = Vec::new();
     let read_result =
         io::stdin().read_to_end(&mut request_bytes).map_err(|error| error.to_string());

@@ -23,6 +23,7 @@ use std::path::PathBuf;
 use yard_agent_base::metric_spool::SpoolFile;
 use yard_agent_base::paths::Paths;
 use yard_agent_base::shim_dir::log;
+use yard_agent_base::subprogram::Subprogram;
 use yard_agent_base::task_files::open_for_appending_with_owner;
 use yard_agent_sys::{self as sys, WaitStatus};
 use yard_metrics::limits::SERIES_POINTS_MAX;
@@ -290,7 +291,8 @@ impl Shim {
             start_with_log_files(sandbox, &reader, no_deadline)
                 .map_err(|error| io::Error::from_raw_os_error(error.errno))
         };
-        let reader = sandbox.metric_reader_process("follow").map_err(io::Error::other);
+        let reader =
+            sandbox.metric_reader_process(&Subprogram::FollowMetrics).map_err(io::Error::other);
         let start_result = reader.and_then(|reader| reader.map(start_reader).transpose());
         // This state remains if the start has failed. Otherwise it is replaced below.
         self.metrics.reader = ScannerState::Done;

@@ -2,7 +2,7 @@
 //! namespace, as for a job's own image.
 
 use super::{Context, RETRY_INTERVAL_MS};
-use crate::launch::{Container, StepContainer, c_string, image_spec};
+use crate::launch::{Container, StepContainer, image_spec};
 use crate::prepare::build_job_step_root_fs_request;
 use crate::shim::task::start_with_stdio;
 use nix::poll::{PollFd, PollFlags};
@@ -12,6 +12,7 @@ use std::io::{self, Read, Seek};
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::net::{UnixDatagram, UnixStream};
 use yard_agent_base::shim_dir::STEP_IMAGE_SOCKET;
+use yard_agent_base::subprogram::Subprogram;
 use yard_agent_base::wire::{FramedConnection, short_socket_path};
 use yard_agent_images::root::{ContainerRoot, StagedImage};
 use yard_agent_sys as sys;
@@ -150,8 +151,8 @@ impl MountHelper {
         let (socket, helper_socket) = UnixDatagram::pair()?;
         socket.set_nonblocking(true)?;
         let stdin = File::from(OwnedFd::from(helper_socket));
-        let mut process = sandbox.root_helper_process("image-root", stdin.try_clone()?)?;
-        process.argv.push(c_string(&request_path.to_string_lossy())?);
+        let request = Subprogram::ImageRoot { request_file: request_path.clone() };
+        let process = sandbox.root_helper_process(&request, stdin.try_clone()?)?;
         let stderr = File::from(memfd_create("stderr", MemfdFlags::CLOEXEC)?);
         let stdio = [stdin.as_fd(), stderr.as_fd(), stderr.as_fd()];
         let session_kind = SessionKind::ProcessGroup;

@@ -15,6 +15,7 @@ use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tonic::Status;
 use yard_agent_base::account::encode_account_argument;
+use yard_agent_base::subprogram::{PackMode, Subprogram};
 use yard_proto::internal::ReadCheckpointPartRequest;
 
 /// `yard pack` hashes all files before it prints anything. It is given `HASH_TIMEOUT_SECONDS_MIN`
@@ -51,9 +52,9 @@ pub(super) async fn stream_archive(
                 login,
                 &session.temporary_mounts.account_policy.dropped_groups,
             );
-            let mut command = Command::new(&session.agent_executable);
-            command.arg("pack").arg(account).arg(path).arg("evacuate");
-            command.args(uses_chunks.then_some("chunks"));
+            let mode = if uses_chunks { PackMode::EvacuateInChunks } else { PackMode::Evacuate };
+            let request = Subprogram::Pack { account, directory: path.into(), mode };
+            let command = request.command(&session.agent_executable).into();
             archive_directory(command, read_timeout, piece_tx).await
         }
         CopySource::CheckpointArchive(hash) => {
@@ -89,8 +90,7 @@ async fn archive_directory(
     read_timeout: Duration,
     piece_tx: mpsc::Sender<Bytes>,
 ) -> io::Result<()> {
-    command.current_dir("/").env_clear();
-    command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
+    command.stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut child = command.kill_on_drop(true).spawn()?;
     let mut stdout = child.stdout.take().expect("its stdout is piped");
     let mut is_stdout_open = true;
