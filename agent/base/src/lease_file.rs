@@ -17,7 +17,7 @@ use yard_core::agent::LeaseDeadlines;
 /// the grace period and a checksum.
 const FILE_BYTES: usize = 64;
 /// The offset of the 4-byte grace period. Ranks that must be killed at a deadline get a stop signal
-/// at most this long before the kill. Older agents leave it 0, and older shims ignore it.
+/// at most this long before the kill.
 const GRACE_OFFSET: usize = 56;
 /// The offset of the 4-byte checksum of all earlier bytes.
 const CHECKSUM_OFFSET: usize = FILE_BYTES - 4;

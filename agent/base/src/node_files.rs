@@ -31,13 +31,13 @@ use std::io;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use thiserror::Error;
+use yard_common::condition::ConditionKind;
 use yard_common::id::{
     BootId, ClusterId, Generation, Incarnation, LeaseId, NodeId, RequestId, TokenId,
 };
 use yard_common::limits::SMALL_PAYLOAD_BYTES_MAX;
 use yard_core::agent::Fence;
 use yard_core::command::Inventory;
-use yard_core::feature;
 use yard_runtime::files::{self, FileError};
 
 const NODE_IDENTITY_FILE: &str = "node";
@@ -266,11 +266,11 @@ impl NodeFiles {
         self.read(INVENTORY_FILE)
     }
 
-    /// Stores the inventory, without the conditions that an older agent could not decode. Those are
-    /// not lost, since other code keeps them in the files `links` and `burn-in`.
+    /// Stores the inventory, without the conditions from `LinkDown` on. Those are detected again,
+    /// or restored from the files `links` and `burn-in`.
     pub fn save_inventory(&self, inventory: &Inventory) -> Result<(), NodeFilesError> {
         let mut inventory = inventory.clone();
-        inventory.conditions.retain(|condition| condition.required_level() == feature::INITIAL);
+        inventory.conditions.retain(|condition| condition.kind < ConditionKind::LinkDown);
         self.write(INVENTORY_FILE, &inventory)
     }
 

@@ -13,9 +13,12 @@ pub enum PrepareError {
     /// The shim's input for the assignment cannot be read from its file.
     #[error("cannot read the assignment details: {0}")]
     UnreadableShimInput(String),
-    /// This release cannot parse the job spec, probably because a newer one accepted it.
-    #[error("this agent version cannot run the job: {0}; upgrade the agent on this node")]
-    UnsupportedSpec(String),
+    /// The coordinator could not compile the job spec, probably because a newer one accepted it.
+    #[error(
+        "cannot run the job: the coordinator cannot compile its spec; upgrade the coordinators, or \
+         submit the job again"
+    )]
+    NoLaunchSpec,
     /// The assignment's node or node group does not match the job spec.
     #[error(
         "the assignment (node {node_rank} of {node_count}, group {group}) does not match the job \
@@ -240,7 +243,7 @@ impl PrepareError {
             | PrepareError::NetworkRestrictions(_)
             | PrepareError::FileAccess { .. } => PrepareStep::Limits,
             PrepareError::UnreadableShimInput(_)
-            | PrepareError::UnsupportedSpec(_)
+            | PrepareError::NoLaunchSpec
             | PrepareError::AssignmentMismatch { .. }
             | PrepareError::MissingCode(_) => PrepareStep::Code,
             PrepareError::PortInUse { .. }

@@ -17,7 +17,7 @@ use yard_common::limits::SHIM_MESSAGE_BYTES_MAX;
 #[derive(Debug, Error)]
 pub enum ExecError {
     /// No shim listens on the socket.
-    #[error("the job's ranks are not running on this node, or were started by an earlier release")]
+    #[error("the job's ranks are not running on this node")]
     NoShim,
     /// The connection failed.
     #[error("cannot connect to the job's shim")]

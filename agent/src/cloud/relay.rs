@@ -22,9 +22,6 @@ const CLUSTER_TIMEOUT: Duration = Duration::from_secs(2);
 /// `Lost` even if it has died, so the margin is short. The window is renewed when half of the
 /// margin is used up.
 const MAINTENANCE_MARGIN_MS: u64 = 30_000;
-/// The length of the maintenance window that announces a shutdown. It is short for the same reason
-/// as [`MAINTENANCE_MARGIN_MS`].
-const SHUTDOWN_WINDOW_MS: u64 = MAINTENANCE_MARGIN_MS;
 
 /// The notice that was last sent to the cluster.
 #[derive(Debug)]
@@ -32,9 +29,6 @@ struct SentNotice {
     notice: Option<NoticeReport>,
     /// When it was sent, on the boot clock.
     sent_at_ms: u64,
-    /// Whether the cluster accepted it. Below the feature level `RECOVERY`, a cluster does not
-    /// support notices.
-    is_accepted: bool,
 }
 
 /// Relays the polled events to the cluster and to the agent's driver.
@@ -46,8 +40,6 @@ pub(super) struct NoticeRelay<'a> {
     last_sent: Option<SentNotice>,
     /// The end of the lease extension, on the boot clock.
     lease_extended_until_ms: u64,
-    /// The end of the maintenance window that announces a shutdown, on the boot clock.
-    shutdown_window_end_ms: u64,
     /// The ids of the current events that the agent has approved, that is, allowed to start early.
     approved_ids: Vec<String>,
 }
@@ -59,7 +51,6 @@ impl<'a> NoticeRelay<'a> {
             settings,
             last_sent: None,
             lease_extended_until_ms: 0,
-            shutdown_window_end_ms: 0,
             approved_ids: Vec::new(),
         }
     }
@@ -79,7 +70,6 @@ impl<'a> NoticeRelay<'a> {
             if let Some(freeze_duration_ms) = freeze_duration_ms {
                 self.extend_lease_if_due(freeze_duration_ms).await;
             }
-            let must_stop_jobs = notice.as_ref().is_some_and(NoticeReport::stops_jobs_now);
             let age_ms = |last_sent: &SentNotice| now_ms.saturating_sub(last_sent.sent_at_ms);
             match &self.last_sent {
                 Some(last_sent)
@@ -89,13 +79,9 @@ impl<'a> NoticeRelay<'a> {
                         notice.as_ref(),
                     ) =>
                 {
-                    if last_sent.is_accepted {
-                        // Approve only in an iteration after the one that sent the notice. By then,
-                        // any assignments that were placed before the notice have arrived.
-                        self.approve_events(ids_to_approve).await;
-                    } else if must_stop_jobs {
-                        self.announce_shutdown_if_due().await;
-                    }
+                    // Approve only in an iteration after the one that sent the notice. By then, any
+                    // assignments that were placed before the notice have arrived.
+                    self.approve_events(ids_to_approve).await;
                 }
                 Some(_) | None => self.send_notice(notice, now_ms).await,
             }
@@ -111,10 +97,7 @@ impl<'a> NoticeRelay<'a> {
         .await;
         let name = notice.as_ref().map_or("none", |notice| &notice.name);
         self.last_sent = match result {
-            Ok(()) => Some(SentNotice { notice, sent_at_ms, is_accepted: true }),
-            Err(error) if error.is_unsupported() => {
-                Some(SentNotice { notice, sent_at_ms, is_accepted: false })
-            }
+            Ok(()) => Some(SentNotice { notice, sent_at_ms }),
             Err(error) => {
                 tracing::warn!(
                     %error,
@@ -166,25 +149,6 @@ impl<'a> NoticeRelay<'a> {
             CLUSTER_TIMEOUT,
         )
         .await;
-    }
-
-    /// Announces a shutdown as a maintenance window, for a cluster that does not support notices.
-    /// The announcement expires automatically, so it is repeated when half of its time has passed.
-    async fn announce_shutdown_if_due(&mut self) {
-        let requested_at_ms = boot_clock_ms();
-        if requested_at_ms + SHUTDOWN_WINDOW_MS / 2 < self.shutdown_window_end_ms {
-            return;
-        }
-        match maintenance::request_maintenance(
-            self.context.cluster,
-            MaintenanceAction::AnnounceShutdown { window_ms: SHUTDOWN_WINDOW_MS },
-            CLUSTER_TIMEOUT,
-        )
-        .await
-        {
-            Ok(()) => self.shutdown_window_end_ms = requested_at_ms + SHUTDOWN_WINDOW_MS,
-            Err(error) => tracing::warn!(%error, "cannot report a cloud notice to the coordinator"),
-        }
     }
 
     /// Lets the events with these ids start early, if the settings allow it and the node is unused.

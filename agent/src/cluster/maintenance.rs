@@ -11,7 +11,6 @@ use crate::cluster::Cluster;
 use std::time::Duration;
 use thiserror::Error;
 use tokio::time::{sleep, timeout};
-use tonic::Code;
 use yard_agent_sys::wall_ms;
 use yard_common::id::RequestId;
 use yard_common::limits::MEMBERS_MAX;
@@ -49,14 +48,6 @@ pub(crate) enum MaintenanceError {
     Status(Box<tonic::Status>),
 }
 
-impl MaintenanceError {
-    /// Whether the cluster does not support the request, because of its version or feature level.
-    pub(crate) fn is_unsupported(&self) -> bool {
-        let codes = [Code::Unimplemented, Code::PermissionDenied, Code::FailedPrecondition];
-        matches!(self, MaintenanceError::Status(status) if codes.contains(&status.code()))
-    }
-}
-
 /// A maintenance request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum MaintenanceAction<'a> {
@@ -92,9 +83,6 @@ pub(crate) async fn request_maintenance(
             for address in cluster.roster_store.addresses().iter().take(MEMBERS_MAX) {
                 match send_to_coordinator(cluster, address, request_id, action).await {
                     Ok(()) => return,
-                    // If a coordinator does not support the request, keep that error: it is more
-                    // informative than any later one.
-                    Err(_) if last_error.is_unsupported() => {}
                     Err(error) => last_error = error,
                 }
             }

@@ -57,8 +57,8 @@ impl Cluster {
         })
     }
 
-    /// Records the pool's lease duration. Ignores 0, which coordinators before 0.9.0 send in reply
-    /// to a ping.
+    /// Records the pool's lease duration. Ignores 0, which a coordinator sends if it does not know
+    /// the node.
     pub(crate) fn record_lease_duration(&self, lease_duration_ms: u64) {
         if lease_duration_ms > 0 {
             self.lease_duration_ms.send_replace(lease_duration_ms);

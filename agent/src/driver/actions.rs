@@ -116,8 +116,7 @@ impl EventLoop {
             if stop.is_some_and(|stop| yard_core::resume::needs_diagnosis(stop.cause)) {
                 self.with_live_shim(id, ShimHandle::send_sample_and_stop);
             }
-            // Older shims ignore `send_sample_and_stop`, so this command is always sent. The ranks
-            // get only one stop signal, even if the shim obeys both commands.
+            // The ranks get only one stop signal, even if the shim receives both commands.
             self.with_live_shim(id, ShimHandle::send_signal_stop);
         }
     }

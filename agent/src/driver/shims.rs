@@ -257,7 +257,7 @@ impl ShimHandle {
     }
 
     /// Orders the shim to sample the ranks' stacks before it stops them. The caller must also call
-    /// [`Self::send_signal_stop`], since older shims ignore this command.
+    /// [`Self::send_signal_stop`], since this command is not resent after a reconnect.
     pub(super) fn send_sample_and_stop(&mut self) {
         self.send(&ToShim::SampleAndStop);
     }

@@ -56,7 +56,7 @@ impl ParentNode {
             .filter(|_| assignment.uses_gang_link(is_single_host))?;
         let parent = assignment.nodes.get(node_rank as usize)?;
         let parent_assignment_id = AssignmentId { allocation, group_index: parent.group_index };
-        // Older coordinators send no agent address.
+        // The address is empty if the coordinator has no inventory of the node.
         let agent_address = Some(&parent.agent_address).filter(|address| !address.is_empty());
         Some(ParentNode {
             link_ends: GangLinkEnds {

@@ -32,6 +32,7 @@ use yard_common::id::{
 use yard_common::spec::JobSpec;
 use yard_convert::GangLinkEnds;
 use yard_core::agent::{AssignmentId, Chain, Isolation};
+use yard_core::launch;
 use yard_proto::internal::ContentSource;
 use yard_runtime::identity::{Authority, CertificateInfo, Identity, KeyWithCsr, Principal};
 use yard_runtime::shutdown::CancellationToken;
@@ -71,6 +72,10 @@ fn gang_assignment(node_rank: u32, ports: &[u16]) -> AssignmentDetails {
         agent_port: *port,
         agent_address: String::new(),
     };
+    let spec = JobSpec::from_yaml("nodes: 2\nlaunch: mpi\ncommand: a").unwrap();
+    let launch_node = |_| launch::GangNode { group_index: 0, address: "127.0.0.1", rank_count: 1 };
+    let launch_nodes: Vec<_> = ports.iter().map(launch_node).collect();
+    let gang = launch::Gang::new(&launch_nodes, node_rank as usize, Amounts::ZERO);
     AssignmentDetails {
         job: JobId(8),
         job_name: "j".into(),
@@ -78,7 +83,7 @@ fn gang_assignment(node_rank: u32, ports: &[u16]) -> AssignmentDetails {
         experiment: None,
         owner: "ann".into(),
         login: None,
-        job_file_json: JobSpec::from_yaml("nodes: 2\nlaunch: mpi\ncommand: a").unwrap().to_json(),
+        job_file_json: spec.to_json(),
         task_count: 1,
         group_index: 0,
         group_name: "main".into(),
@@ -88,14 +93,13 @@ fn gang_assignment(node_rank: u32, ports: &[u16]) -> AssignmentDetails {
         amounts: Amounts::ZERO,
         params: Vec::new(),
         legacy_inherited_variables: Vec::new(),
-        legacy_code_dir: None,
         submit_dir: None,
         last_exit_cause: None,
         array_indexes: Vec::new(),
         time_limit_ms: None,
         gpu_parts: 0,
         feature_level: FeatureLevel(0),
-        launch: None,
+        launch: Some(launch::compile(&spec, &gang, &launch::DataSources::NONE).unwrap()),
         egress_policy_and_gang_addresses: None,
     }
 }

@@ -90,7 +90,7 @@ impl RunningAgent {
         let started_at = Instant::now();
         loop {
             let (_, statuses) = self.driver.statuses().await?;
-            // Wait only briefly for the first stop request, because older coordinators send none.
+            // Wait only briefly for the first stop request, because the leader may be unreachable.
             let is_stop_expected = statuses.iter().any(|status| status.is_stopping)
                 || started_at.elapsed() < JOB_STOP_REQUEST_TIMEOUT;
             let has_time_left =

@@ -151,8 +151,7 @@ pub(crate) fn to_assignment_details(
         job_file_json: message.job_file_json,
         launch,
         legacy_inherited_variables: Vec::new(),
-        // The message does not set these directories.
-        legacy_code_dir: None,
+        // The message does not set this directory.
         submit_dir: None,
         // The caller sets the feature level that the leader sent on the control stream.
         feature_level: FeatureLevel(0),
@@ -190,9 +189,8 @@ fn parse_group_index(group_index: u32) -> Result<u8> {
 }
 
 fn parse_gang_nodes(message: &AssignmentDetailsMessage) -> Result<Vec<GangNode>> {
-    // The nodes arrive either as a separately encoded message, or as a plain list.
     let packed: wire::PackedGang = prost::Message::decode(&*message.packed_gang)?;
-    let wire_nodes = if packed.nodes.is_empty() { &message.gang } else { &packed.nodes };
+    let wire_nodes = &packed.nodes;
     check_limit("gang", wire_nodes.len(), GANG_NODES_MAX as usize)?;
     let mut nodes = Vec::with_capacity(wire_nodes.len());
     let mut next_rank = 0u32;
@@ -330,6 +328,10 @@ mod tests {
         }
     }
 
+    fn pack(nodes: [wire::GangNode; 2]) -> bytes::Bytes {
+        prost::Message::encode_to_vec(&wire::PackedGang { nodes: nodes.into() }).into()
+    }
+
     fn sample_message() -> AssignmentDetailsMessage {
         let chain_range = |first, kind: v1::ExitKind| ChainTaskRange {
             tasks: Some(v1::TaskRange { first, len: 1 }),
@@ -348,7 +350,7 @@ mod tests {
             job_name: "j".into(),
             job_file_json: "{}".into(),
             node_rank: 1,
-            gang: vec![gang_node(0, 2, 0), gang_node(1, 3, 2)],
+            packed_gang: pack([gang_node(0, 2, 0), gang_node(1, 3, 2)]),
             gpu_uuids: vec!["g2".into(), "g1".into()],
             amounts: Some(v1::ResourceAmounts::default()),
             task_count: 9,
@@ -375,23 +377,6 @@ mod tests {
         assert_eq!(details.last_exit_cause, Some(ExitCause::NodeLost));
         let tasks_with_params: Vec<_> = details.params.iter().map(|param| param.task).collect();
         assert_eq!(tasks_with_params, [3, 5]);
-    }
-
-    #[test]
-    fn a_separately_encoded_node_list_equals_a_plain_one() {
-        let bytes =
-            prost::Message::encode_to_vec(&wire::PackedGang { nodes: sample_message().gang });
-        let mut packed = AssignmentDetailsMessage {
-            gang: Vec::new(),
-            packed_gang: bytes.into(),
-            ..sample_message()
-        };
-        assert_eq!(
-            parse_gang_nodes(&packed).unwrap(),
-            parse_gang_nodes(&sample_message()).unwrap()
-        );
-        packed.packed_gang.truncate(3);
-        assert!(matches!(parse_gang_nodes(&packed), Err(DetailsError::InvalidGang(_))));
     }
 
     #[test]
@@ -427,7 +412,7 @@ mod tests {
     #[test]
     fn invalid_details_are_rejected_with_the_field_name() {
         type Corrupt = fn(&mut AssignmentDetailsMessage);
-        let cases: [(Corrupt, &str); 12] = [
+        let cases: [(Corrupt, &str); 13] = [
             (|message| message.group_index = 256, "group: 256 exceeds the limit of 255"),
             (|message| message.job_file_json = "x".repeat(SPEC_BYTES_MAX + 1), "spec: "),
             (
@@ -439,8 +424,17 @@ mod tests {
                 "node_rank: 0 of 2 nodes is not a position in group 1",
             ),
             (|message| message.node_rank = u32::MAX, "node_rank: "),
-            (|message| message.gang[1].first_rank = 1, "gang[1].first_rank: expected 2, found 1"),
-            (|message| message.gang[0].rank_count = u32::MAX, "gang.ranks: "),
+            (
+                |message| message.packed_gang = pack([gang_node(0, 2, 0), gang_node(1, 3, 1)]),
+                "gang[1].first_rank: expected 2, found 1",
+            ),
+            (
+                |message| {
+                    message.packed_gang = pack([gang_node(0, u32::MAX, 0), gang_node(1, 3, 2)])
+                },
+                "gang.ranks: ",
+            ),
+            (|message| message.packed_gang.truncate(3), "packed_gang: "),
             (
                 |message| message.gpu_uuids[0] = "g9".into(),
                 "gpu_uuids: this node has no GPU \"g9\"",

@@ -1,24 +1,20 @@
-//! Sends lease renewals on a long-lived stream, or as unary calls to a coordinator that does not
-//! support the stream.
+//! Sends lease renewals on a long-lived stream.
 
 use crate::cluster::link::Client;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::{Code, Status, Streaming};
+use tonic::{Status, Streaming};
 use yard_proto::internal::{RenewRequest, RenewResponse};
 
 /// The renewal client for one connection. It must be dropped after an error or a cancelled call.
 pub(super) struct RenewalClient {
     client: Client,
     stream: Option<(mpsc::Sender<RenewRequest>, Streaming<RenewResponse>)>,
-    /// Whether renewals are sent as unary calls, because the coordinator does not implement the
-    /// stream.
-    uses_unary_calls: bool,
 }
 
 impl RenewalClient {
     pub(super) fn new(client: Client) -> RenewalClient {
-        RenewalClient { client, stream: None, uses_unary_calls: false }
+        RenewalClient { client, stream: None }
     }
 
     /// Sends one renewal. If the stream has closed, the call fails unless `should_reopen` is set.
@@ -37,13 +33,7 @@ impl RenewalClient {
         if self.stream.is_some() && !should_reopen {
             return Err(stream_closed_status());
         }
-        if !self.uses_unary_calls {
-            match Box::pin(self.open_stream(request.clone())).await {
-                Err(status) if status.code() == Code::Unimplemented => self.uses_unary_calls = true,
-                response => return response,
-            }
-        }
-        Ok(Box::pin(self.client.renew(request)).await?.into_inner())
+        Box::pin(self.open_stream(request)).await
     }
 
     /// Opens the stream with its first renewal, and returns the response.

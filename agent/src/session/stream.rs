@@ -197,7 +197,7 @@ pub(super) async fn serve(
         pending_batch: None,
         sent_batch_count: 0,
         incarnation: Incarnation(0),
-        feature_level: FeatureLevel(0),
+        feature_level: feature::FEATURE_LEVEL_MIN,
         node_details_sent_at: None,
         buffered_details: BTreeMap::new(),
         buffered_details_bytes: 0,
@@ -465,8 +465,7 @@ impl ControlStream<'_> {
     }
 
     async fn on_welcome(&mut self, welcome: Welcome) -> Result<(), StreamError> {
-        // A coordinator that sends no incarnation belongs to incarnation 1.
-        let coordinator_incarnation = Incarnation(welcome.incarnation.max(1));
+        let coordinator_incarnation = Incarnation(welcome.incarnation);
         let node_incarnation = self.shared.fence.borrow().incarnation;
         if coordinator_incarnation < node_incarnation {
             return Err(StreamError::OldIncarnation { coordinator_incarnation, node_incarnation });
@@ -512,7 +511,7 @@ impl ControlStream<'_> {
     /// depends on either clock.
     fn report_clock_skew(&self, coordinator_wall_ms: u64) {
         let skew_ms = wall_ms().abs_diff(coordinator_wall_ms);
-        let is_skewed = coordinator_wall_ms > 0 && skew_ms > CLOCK_SKEW_MS_MAX;
+        let is_skewed = skew_ms > CLOCK_SKEW_MS_MAX;
         let skew = format_rounded_duration(skew_ms);
         let reason = format!("the clock differs from the coordinator's by {skew}");
         health::set_health_problem(
@@ -525,12 +524,7 @@ impl ControlStream<'_> {
     /// Passes the pool's setup, path checks and default image to the parts of the agent that use
     /// them. The message includes the setup script only if the agent does not have it.
     fn on_setup(&self, message: internal::PoolSetup) -> Result<(), StreamError> {
-        // A coordinator of an earlier version sends no path checks.
-        let path_checks = if message.path_checks.is_empty() {
-            Vec::new()
-        } else {
-            Vec::<PathCheck>::from_payload(&message.path_checks)?
-        };
+        let path_checks = Vec::<PathCheck>::from_payload(&message.path_checks)?;
         self.shared.path_checks.send_if_modified(|current| {
             let has_changed = current.as_ref() != Some(&path_checks);
             *current = Some(path_checks);
@@ -615,7 +609,7 @@ impl ControlStream<'_> {
         let inventory = inventory.restricted_to_level(feature::FEATURE_LEVEL_MAX);
         // The cluster's level is not known before the `Welcome`, and a coordinator of the previous
         // release rejects an inventory that exceeds the limits of its level.
-        let abridged_inventory = inventory.clone().restricted_to_level(feature::EXPIRED_REPAIRS);
+        let abridged_inventory = inventory.clone().restricted_to_level(feature::FEATURE_LEVEL_MIN);
         let is_abridged = abridged_inventory != inventory;
         Ok(agent_message(Outbound::Hello(Hello {
             reads_packed_gang: true,

@@ -14,10 +14,8 @@ use yard_agent_images::{
 };
 use yard_agent_shim::launch::AssignmentDetails;
 use yard_common::cause::PrepareStep;
-use yard_common::id::FeatureLevel;
 use yard_common::image::{Digest, Reference};
 use yard_core::agent::AssignmentId;
-use yard_core::feature;
 use yard_core::launch::{ImageSpec, LaunchSpec, PullPolicy, RegistryCredentialSource};
 use yard_proto::internal::{ContentSource, PinImageRequest};
 
@@ -58,7 +56,6 @@ impl Stage for ImageStage {
             let full_reference =
                 image.reference.parse::<Reference>().map(|reference| reference.to_string());
             let display_name = full_reference.unwrap_or_else(|_| image.reference.to_string());
-            let feature_level = staged.shim_input.assignment.feature_level;
             // A known digest shows that the image was resolved for this job before.
             let mut had_access = image.digest.or(image.previous_digest).is_some();
             let pulled_for = PulledFor::Job { had_access: &mut had_access };
@@ -68,9 +65,9 @@ impl Stage for ImageStage {
                     minicbor::to_vec(staged_image).expect("writing to memory does not fail");
                 Ok(std::fs::write(staged.shim_dir.join(STAGED_IMAGE_FILE), bytes)?)
             };
-            pull_result.and_then(write_for_shim).map_err(|failure| {
-                to_start_failure(&display_name, &failure, had_access, feature_level)
-            })
+            pull_result
+                .and_then(write_for_shim)
+                .map_err(|failure| to_start_failure(&display_name, &failure, had_access))
         })
     }
 }
@@ -79,12 +76,7 @@ impl Stage for ImageStage {
 /// credentials are now rejected, the result is a failure that makes the job wait for renewed
 /// credentials. The reason is that jobs may run for days, while the passwords of cloud registries
 /// expire within hours.
-fn to_start_failure(
-    image_name: &str,
-    failure: &ImageFailure,
-    had_access: bool,
-    feature_level: FeatureLevel,
-) -> StartFailure {
+fn to_start_failure(image_name: &str, failure: &ImageFailure, had_access: bool) -> StartFailure {
     let reason = format!("image {image_name}: {}", failure.message);
     if failure.blame != Blame::Credentials || !had_access {
         return StartFailure { step: failure.failed_prepare_step(), reason };
@@ -94,14 +86,7 @@ fn to_start_failure(
          `yard secret set` or `yard image login`, and the next attempt uses them; if other nodes \
          have a credential helper, this node needs it too"
     );
-    // Before the feature level `RESTORE_AND_ACCESS`, agents cannot decode `ImageCredentials` in the
-    // attempt's record.
-    let step = if feature_level >= feature::RESTORE_AND_ACCESS {
-        PrepareStep::ImageCredentials
-    } else {
-        PrepareStep::Image
-    };
-    StartFailure { step, reason }
+    StartFailure { step: PrepareStep::ImageCredentials, reason }
 }
 
 pub(super) async fn look_up_account(staged: &StagedAssignment) -> Result<Account, StartFailure> {

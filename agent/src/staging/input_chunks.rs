@@ -158,7 +158,7 @@ impl ChunkDownloader {
             if index > 0 {
                 self.locator.switch_coordinator();
             }
-            // Older coordinators lack the call. The stream reports any other error.
+            // The stream reports any error.
             match self.locator.locate_chunk(location, 0).await {
                 Ok(chunk) if !chunk.bucket_ranges.is_empty() => origin = Origin::Bucket,
                 Ok(chunk) if chunk.allows_ranges => {

@@ -109,7 +109,7 @@ impl FailoverClient {
                 let message = format!("{} changed during the download", location.path);
                 return Err(CallError { code: Code::Aborted, message });
             };
-            // Older coordinators send the whole rest of the file.
+            // Excess data would overwrite the next range.
             piece.data.truncate(missing_len as usize);
             pieces.push(piece.data);
         }
@@ -214,18 +214,11 @@ async fn with_timeout<T>(call: impl Future<Output = Result<T, Status>>) -> Resul
 
 /// Whether every coordinator would give the same answer, now and later.
 fn is_permanent(code: Code) -> bool {
-    use Code::{InvalidArgument, NotFound, PermissionDenied, ResourceExhausted, Unimplemented};
-    // `Unimplemented` means that an older coordinator lacks the calls that list or read many files
-    // in one request. A retry is unnecessary, since the download works without them.
+    use Code::{InvalidArgument, NotFound, PermissionDenied, ResourceExhausted};
     // `DataLoss` means that the node's files are damaged, and that there is no copy.
     matches!(
         code,
-        Code::DataLoss
-            | NotFound
-            | PermissionDenied
-            | InvalidArgument
-            | ResourceExhausted
-            | Unimplemented
+        Code::DataLoss | NotFound | PermissionDenied | InvalidArgument | ResourceExhausted
     )
 }
 

@@ -59,12 +59,12 @@ pub(super) async fn save(staged: &StagedAssignment) {
     else {
         tracing::warn!(
             assignment = %id,
-            "cannot save the last checkpoint from before the restore: an older version started \
-             the attempt"
+            "cannot save the last checkpoint from before the restore: the node has no proof \
+             of the attempt"
         );
         directory.warn(
             "the cluster was restored. If this attempt saved a checkpoint while no coordinator was \
-             running, that one is lost, because an older version started the attempt",
+             running, that one is lost, because the node has no proof of the attempt",
         );
         return;
     };

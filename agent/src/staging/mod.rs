@@ -82,7 +82,7 @@ fn stages_of(launch: &LaunchSpec) -> impl DoubleEndedIterator<Item = &'static dy
     STAGES.iter().copied().filter(|stage| stage.applies_to(launch))
 }
 
-/// Whether any stage applies to an assignment. Older coordinators send no launch spec.
+/// Whether any stage applies to an assignment.
 #[must_use]
 pub fn needs_staging(assignment: &AssignmentDetails) -> bool {
     let launch = assignment.launch.as_ref();

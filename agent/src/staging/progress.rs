@@ -7,7 +7,6 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::time::sleep;
 use yard_core::checkpoints::CheckpointEvent;
-use yard_core::feature;
 
 /// The shortest interval at which a download reports that it advances.
 const PROGRESS_INTERVAL_MIN: Duration = Duration::from_secs(15);
@@ -25,9 +24,6 @@ pub(super) async fn renewing_timeout<T>(
 }
 
 async fn report_progress(staged: &StagedAssignment, progress: &Progress) -> Infallible {
-    if staged.shim_input.assignment.feature_level < feature::LARGE_CHECKPOINTS {
-        return std::future::pending().await;
-    }
     let timeout = Duration::from_millis(staged.launch.prepare_timeout_ms.unwrap_or(0));
     let (mut total_bytes, mut reported_bytes) = (0, 0);
     loop {

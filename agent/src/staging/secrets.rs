@@ -10,7 +10,6 @@ use yard_agent_base::secret_files::{
     self, NO_TMPFS_MESSAGE, NamedSecret, SecretDirectory, Secrets,
 };
 use yard_common::cause::PrepareStep;
-use yard_core::feature;
 use yard_core::launch::LaunchSpec;
 use yard_proto::internal::SecretsRequest;
 
@@ -75,11 +74,7 @@ pub(super) async fn fetch_all(
     let response = link::call_any_coordinator_with_status(&staged.context.cluster, call)
         .await
         .map_err(|status| {
-            // Below the feature level `RESTORE_AND_ACCESS`, agents cannot decode
-            // `PrepareStep::SecretKey`, so the failure is attributed to `step`.
-            let supports_secret_key_step =
-                staged.shim_input.assignment.feature_level >= feature::RESTORE_AND_ACCESS;
-            let is_key_lost = supports_secret_key_step && status.code() == tonic::Code::DataLoss;
+            let is_key_lost = status.code() == tonic::Code::DataLoss;
             let step = if is_key_lost { PrepareStep::SecretKey } else { step };
             StartFailure { step, reason: status.message().into() }
         })?;

@@ -80,7 +80,6 @@ pub(crate) fn details_from_yaml(yaml: &str) -> AssignmentDetails {
         amounts: Amounts { cpu_milli: 2_000, memory_bytes: 0, disk_bytes: 0 },
         params,
         legacy_inherited_variables: Vec::new(),
-        legacy_code_dir: None,
         submit_dir: None,
         last_exit_cause: None,
         array_indexes: Vec::new(),
@@ -92,8 +91,7 @@ pub(crate) fn details_from_yaml(yaml: &str) -> AssignmentDetails {
     }
 }
 
-/// Replaces the job file with a launch spec, as coordinators do. Only older coordinators send the
-/// job file.
+/// Replaces the job file with a launch spec, as coordinators compile it.
 fn with_launch_spec(details: AssignmentDetails) -> AssignmentDetails {
     let nodes = details.nodes.iter();
     let nodes: Vec<_> = nodes

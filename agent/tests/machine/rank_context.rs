@@ -189,21 +189,14 @@ async fn assert_job_of_another_user_fails() {
 }
 
 #[tokio::test]
-async fn a_job_runs_even_if_an_older_coordinator_sends_no_launch_spec() {
+async fn an_assignment_without_a_launch_spec_fails_without_blaming_the_job() {
     let mut node = TestNode::start().await;
-    let mut details = details_from_yaml("command: [echo, '${YARD_RANK}']");
-    let entries_for =
-        |allocation| vec![desired_entry(allocation, single_task_chain(), DesiredPhase::Run)];
-    node.send_desired_set_verbatim(entries_for(1), vec![(assignment_id(1), details.clone())]).await;
+    let details = details_from_yaml("command: 'true'");
+    let entries = vec![desired_entry(1, single_task_chain(), DesiredPhase::Run)];
+    node.send_desired_set_verbatim(entries, vec![(assignment_id(1), details)]).await;
     node.wait_until(|reports| reports.is_reaped(assignment_id(1))).await;
-    assert_eq!(node.read_log(FIRST_TASK, WriterId::Rank(0), StreamKind::Stdout), "0\n");
-    // A job file with an unknown field, as from a newer version, fails in the prepare step `Code`.
-    // Such a failure is not the job's fault.
-    details.job_file_json = details.job_file_json.replacen('{', "{\"future_field\": 1,", 1);
-    node.send_desired_set_verbatim(entries_for(2), vec![(assignment_id(2), details)]).await;
-    node.wait_until(|reports| reports.is_reaped(assignment_id(2))).await;
     let cause = ExitCause::PrepareFailed(PrepareStep::Code);
-    assert_eq!(node.report_log.exit_causes(assignment_id(2)), [cause]);
+    assert_eq!(node.report_log.exit_causes(assignment_id(1)), [cause]);
     let prepare_log = node.read_log(FIRST_TASK, WriterId::Prepare, StreamKind::Stderr);
-    assert!(prepare_log.contains("upgrade the agent on this node"), "{prepare_log}");
+    assert!(prepare_log.contains("cannot compile its spec"), "{prepare_log}");
 }

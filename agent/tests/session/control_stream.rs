@@ -34,7 +34,7 @@ fn set_leader_and_incarnation(
 ) {
     let mut behavior = cluster.behaviors[&coordinator_id].lock().unwrap();
     behavior.leader_id = leader_id;
-    behavior.incarnation = incarnation;
+    behavior.incarnation = Some(incarnation);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -225,7 +225,8 @@ async fn a_coordinator_of_an_earlier_incarnation_is_rejected() {
     join_cluster(&data_dir, &cluster).await;
     let agent = start_agent(&data_dir).await;
     assert_eq!(cluster.wait_for_connection().await, 3);
-    for (generation, old_incarnation) in [(1, 0), (2, 1)] {
+    let old_incarnation = 1;
+    for generation in [1, 2] {
         let mut restored_set = desired_set(Generation(generation), &[]);
         restored_set.fence.incarnation = Incarnation(incarnation);
         cluster.send_to_agent(3, desired_message(&restored_set, Vec::new())).await;
@@ -233,8 +234,7 @@ async fn a_coordinator_of_an_earlier_incarnation_is_rejected() {
         let (leader_id, hello) = cluster.wait_for_hello().await;
         let current_fence = Fence::from_payload(&hello.fence).unwrap();
         assert_eq!((leader_id, current_fence), (3, restored_set.fence));
-        // Both coordinators now treat coordinator 2 as the leader. An `old_incarnation` of 0 means
-        // that coordinator 2 does not report its incarnation at all.
+        // Both coordinators now treat coordinator 2 as the leader.
         set_leader_and_incarnation(&cluster, 2, None, old_incarnation);
         set_leader_and_incarnation(&cluster, 3, Some(2), incarnation);
         cluster.break_control_stream(3).await;

@@ -7,8 +7,8 @@
 use crate::session::cluster::FakeCluster;
 use crate::session::fake_coordinator::Event;
 use crate::session::node::{
-    ALLOCATION, DataDirectory, JOB_ID, assignment_detail, assignment_ref, desired_message,
-    desired_set, join_cluster, remove_job, start_agent, start_job,
+    ALLOCATION, DataDirectory, JOB_ID, assignment_ref, desired_message, desired_set, gang_detail,
+    join_cluster, remove_job, start_agent, start_job,
 };
 use yard_agent::limits::{DATA_CALLS_PER_USER_MAX, EXEC_CHUNK_BYTES_MAX, EXEC_WINDOW_BYTES};
 use yard_common::id::Generation;
@@ -16,8 +16,8 @@ use yard_core::agent::ReportKind;
 use yard_proto::internal::agent_data_message::Payload as DataResponse;
 use yard_proto::internal::coordinator_data_message::Payload as DataRequest;
 use yard_proto::internal::{
-    AgentDataMessage, DataErrorKind, FileContentsRequest, GangNode, ListDirectoryRequest, LogEnd,
-    LogSource, ReadLogsRequest, StartExecRequest,
+    AgentDataMessage, DataErrorKind, FileContentsRequest, ListDirectoryRequest, LogEnd, LogSource,
+    ReadLogsRequest, StartExecRequest,
 };
 use yard_proto::v1::{ExecInput, ExecStart, FileRoot, LogStream, exec_input};
 
@@ -199,14 +199,8 @@ async fn two_assignments_of_a_gang_on_one_node_keep_their_ranks() {
     let leader_id = cluster.wait_for_connection().await;
     let mut desired = desired_set(Generation(2), &[ALLOCATION, ALLOCATION]);
     desired.assignments[1].id.group_index = 1;
-    let detail_for = |group: u32| {
-        let mut group_detail = assignment_detail(ALLOCATION, "echo group $YARD_RANK");
-        let node = group_detail.gang[0].clone();
-        group_detail.gang.push(GangNode { group_index: 1, first_rank: 1, ..node });
-        group_detail.group_index = group;
-        group_detail.node_rank = group;
-        group_detail
-    };
+    let yaml = "name: j\ncommand: echo group $YARD_RANK\n";
+    let detail_for = |group| gang_detail(ALLOCATION, yaml, 2, group);
     cluster
         .send_to_agent(leader_id, desired_message(&desired, vec![detail_for(0), detail_for(1)]))
         .await;

@@ -125,8 +125,8 @@ pub(crate) struct Behavior {
     pub(crate) leader_id: Option<u64>,
     /// The sequence number of the node's last report that the cluster has received.
     pub(crate) last_report_sequence: u64,
-    /// The cluster incarnation that this coordinator reports; 0 for none.
-    pub(crate) incarnation: u32,
+    /// The cluster incarnation that this coordinator reports; `None` for the first.
+    pub(crate) incarnation: Option<u32>,
     /// The sender of the current control stream.
     pub(crate) control_tx: Option<mpsc::Sender<Result<CoordinatorMessage, Status>>>,
     /// The request for the next data stream.
@@ -203,6 +203,28 @@ impl FakeCoordinator {
         }
     }
 
+    async fn answer_renewal(&self, node_id: u32, request: &RenewRequest) -> RenewResponse {
+        let renewal = Renewal::from_payload(&request.renewal).unwrap();
+        assert_eq!(renewal.node, NodeId(node_id));
+        self.emit(Event::LeaseRenewal { coordinator_id: self.id, renewal });
+        if self.behavior.lock().unwrap().ignores_renewals {
+            return std::future::pending().await;
+        }
+        let delay = self.behavior.lock().unwrap().renewal_delay;
+        tokio::time::sleep(delay).await;
+        let coordinators = self.shared.lock().unwrap().coordinators.clone();
+        let voters = coordinators.iter().map(|(id, _)| MemberId(*id));
+        let ack = RenewalAck {
+            member: MemberId(self.id),
+            node: renewal.node,
+            lease: renewal.lease,
+            sent_at_ms: renewal.sent_at_ms,
+            membership: Membership::new(MembershipId(LogIndex(1)), voters),
+        };
+        let answer = renew_response::Answer::Ack(ack.to_payload().unwrap());
+        RenewResponse { answer: Some(answer), ..RenewResponse::default() }
+    }
+
     /// Redeems a join token, and returns the id of the new or existing node.
     fn redeem_join_token(&self, request: &JoinRequest) -> Result<u32, Status> {
         let invalid_token_error = || {
@@ -246,7 +268,7 @@ fn authenticate_node<T>(request: &Request<T>) -> Result<(u32, Vec<u8>), Status> 
 
 type ResponseStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
-// Calls that no test needs fail as unimplemented, as they would on an older coordinator.
+// Calls that no test needs fail as unimplemented.
 #[tonic::async_trait]
 impl AgentService for FakeCoordinator {
     type RelayStream = ResponseStream<TunnelChunk>;
@@ -279,7 +301,7 @@ impl AgentService for FakeCoordinator {
         &self,
         _: Request<Streaming<TunnelChunk>>,
     ) -> Result<Response<Self::ReachStream>, Status> {
-        Err(Status::unimplemented("an older coordinator"))
+        Err(Status::unimplemented("no test needs this call"))
     }
 
     type ReadInputStream = ResponseStream<yard_proto::v1::ReadFileResponse>;
@@ -288,14 +310,14 @@ impl AgentService for FakeCoordinator {
         &self,
         _: Request<yard_proto::internal::InputLocation>,
     ) -> Result<Response<yard_proto::internal::InputSources>, Status> {
-        Err(Status::unimplemented("an older coordinator"))
+        Err(Status::unimplemented("no test needs this call"))
     }
 
     async fn list_input(
         &self,
         _: Request<yard_proto::internal::ListInputRequest>,
     ) -> Result<Response<yard_proto::v1::ListFilesResponse>, Status> {
-        Err(Status::unimplemented("an older coordinator"))
+        Err(Status::unimplemented("no test needs this call"))
     }
 
     type ReadBatchCopyStream = ResponseStream<yard_proto::v1::ReadFileResponse>;
@@ -311,14 +333,14 @@ impl AgentService for FakeCoordinator {
         &self,
         _: Request<internal::ReadInputRequest>,
     ) -> Result<Response<internal::InputChunk>, Status> {
-        Err(Status::unimplemented("an older coordinator"))
+        Err(Status::unimplemented("no test needs this call"))
     }
 
     async fn read_input(
         &self,
         _: Request<yard_proto::internal::ReadInputRequest>,
     ) -> Result<Response<Self::ReadInputStream>, Status> {
-        Err(Status::unimplemented("an older coordinator"))
+        Err(Status::unimplemented("no test needs this call"))
     }
 
     type ListInputTreeStream = ResponseStream<yard_proto::v1::ListTreeResponse>;
@@ -327,7 +349,7 @@ impl AgentService for FakeCoordinator {
         &self,
         _: Request<yard_proto::internal::InputLocation>,
     ) -> Result<Response<Self::ListInputTreeStream>, Status> {
-        Err(Status::unimplemented("an older coordinator"))
+        Err(Status::unimplemented("no test needs this call"))
     }
 
     type ReadInputFilesStream = ResponseStream<yard_proto::v1::ReadFilesResponse>;
@@ -336,7 +358,7 @@ impl AgentService for FakeCoordinator {
         &self,
         _: Request<yard_proto::internal::ReadInputFilesRequest>,
     ) -> Result<Response<Self::ReadInputFilesStream>, Status> {
-        Err(Status::unimplemented("an older coordinator"))
+        Err(Status::unimplemented("no test needs this call"))
     }
 
     type FetchTreeStream = ResponseStream<ContentPiece>;
@@ -345,14 +367,14 @@ impl AgentService for FakeCoordinator {
         &self,
         _: Request<FetchTreeRequest>,
     ) -> Result<Response<Self::FetchTreeStream>, Status> {
-        Err(Status::unimplemented("an older coordinator"))
+        Err(Status::unimplemented("no test needs this call"))
     }
 
     async fn put_output(
         &self,
         _: Request<Streaming<PutOutputRequest>>,
     ) -> Result<Response<PutOutputResponse>, Status> {
-        Err(Status::unimplemented("an older coordinator"))
+        Err(Status::unimplemented("no test needs this call"))
     }
 
     async fn join(&self, request: Request<JoinRequest>) -> Result<Response<JoinResponse>, Status> {
@@ -386,41 +408,23 @@ impl AgentService for FakeCoordinator {
         }))
     }
 
-    async fn renew(
-        &self,
-        request: Request<RenewRequest>,
-    ) -> Result<Response<RenewResponse>, Status> {
-        let (node_id, _) = authenticate_node(&request)?;
-        let renewal = Renewal::from_payload(&request.into_inner().renewal).unwrap();
-        assert_eq!(renewal.node, NodeId(node_id));
-        self.emit(Event::LeaseRenewal { coordinator_id: self.id, renewal });
-        if self.behavior.lock().unwrap().ignores_renewals {
-            return std::future::pending().await;
-        }
-        let delay = self.behavior.lock().unwrap().renewal_delay;
-        tokio::time::sleep(delay).await;
-        let coordinators = self.shared.lock().unwrap().coordinators.clone();
-        let voters = coordinators.iter().map(|(id, _)| MemberId(*id));
-        let ack = RenewalAck {
-            member: MemberId(self.id),
-            node: renewal.node,
-            lease: renewal.lease,
-            sent_at_ms: renewal.sent_at_ms,
-            membership: Membership::new(MembershipId(LogIndex(1)), voters),
-        };
-        let answer = renew_response::Answer::Ack(ack.to_payload().unwrap());
-        Ok(Response::new(RenewResponse { answer: Some(answer), ..RenewResponse::default() }))
+    async fn renew(&self, _: Request<RenewRequest>) -> Result<Response<RenewResponse>, Status> {
+        Err(Status::unimplemented("agents renew on the stream"))
     }
 
     type RenewStreamStream = ResponseStream<RenewResponse>;
 
-    /// Unimplemented, as in coordinators before 0.9.0, so the agent uses `renew`. The end-to-end
-    /// tests cover the stream.
     async fn renew_stream(
         &self,
-        _: Request<Streaming<RenewRequest>>,
+        request: Request<Streaming<RenewRequest>>,
     ) -> Result<Response<Self::RenewStreamStream>, Status> {
-        Err(Status::unimplemented("unknown RPC method"))
+        let (node_id, _) = authenticate_node(&request)?;
+        let coordinator = self.clone();
+        let responses = request.into_inner().then(move |request| {
+            let coordinator = coordinator.clone();
+            async move { Ok(coordinator.answer_renewal(node_id, &request?).await) }
+        });
+        Ok(Response::new(Box::pin(responses)))
     }
 
     type ControlStream = ResponseStream<CoordinatorMessage>;
@@ -448,18 +452,18 @@ impl AgentService for FakeCoordinator {
         }
         let (last_report_sequence, incarnation) = {
             let behavior = self.behavior.lock().unwrap();
-            (behavior.last_report_sequence, behavior.incarnation)
+            (behavior.last_report_sequence, behavior.incarnation.unwrap_or(1))
         };
         let membership_log_index = 2;
         let welcome = Welcome {
-            feature_level: 0,
+            feature_level: yard_core::feature::FEATURE_LEVEL_MIN.0.into(),
             term: 1,
             member_id: self.id,
             members: Some(self.members(usize::MAX, membership_log_index)),
             lease_ms: LEASE_MS,
             last_report_sequence,
             incarnation,
-            wall_ms: 0,
+            wall_ms: yard_agent_sys::wall_ms(),
         };
         self.behavior.lock().unwrap().control_tx = Some(control_tx.clone());
         let coordinator = self.clone();
@@ -626,7 +630,7 @@ impl AgentService for FakeCoordinator {
         &self,
         _: Request<yard_proto::internal::FetchPySpyRequest>,
     ) -> Result<Response<Self::FetchPySpyStream>, Status> {
-        Err(Status::unimplemented("an older coordinator"))
+        Err(Status::unimplemented("no test needs this call"))
     }
 
     async fn put_metrics(

@@ -2,8 +2,8 @@
 
 use crate::session::cluster::{FakeCluster, WAIT_TIMEOUT};
 use crate::session::node::{
-    ALLOCATION, DataDirectory, JOB_ID, assignment_detail, desired_message, desired_set,
-    join_cluster, start_agent,
+    ALLOCATION, DataDirectory, JOB_ID, desired_message, desired_set, gang_detail, join_cluster,
+    start_agent,
 };
 use std::collections::BTreeMap;
 use std::ffi::CString;
@@ -12,7 +12,6 @@ use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use yard_common::id::Generation;
-use yard_common::spec::JobSpec;
 use yard_core::agent::ReportKind;
 
 /// The fields of `/proc/PID/status` of the log exporter, which is this process's child with the
@@ -53,14 +52,12 @@ async fn the_exporter_drops_privileges_when_the_agent_runs_as_root() {
     join_cluster(&data_dir, &cluster).await;
     let agent = start_agent(&data_dir).await;
     let leader_id = cluster.wait_for_connection().await;
-    // The assignment's job spec, including this command, is replaced below.
-    let mut detail = assignment_detail(ALLOCATION, "true");
     let yaml = format!(
         "name: j\ncommand: echo hello; sleep 600\nworkdir: /\numask: '027'\n\
          logs: {{dir: {}}}\n",
         export_dir.path().display()
     );
-    detail.job_file_json = JobSpec::from_yaml(&yaml).unwrap().to_json();
+    let mut detail = gang_detail(ALLOCATION, &yaml, 1, 0);
     detail.unix_login = "nobody".into();
     let desired = desired_set(Generation(2), &[ALLOCATION]);
     cluster.send_to_agent(leader_id, desired_message(&desired, vec![detail])).await;

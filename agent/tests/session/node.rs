@@ -8,12 +8,14 @@ use std::time::Duration;
 use tempfile::TempDir;
 use yard_agent::join::{self, JoinedNode};
 use yard_agent::service::{AgentDaemon, Options, RunningAgent};
+use yard_common::Amounts;
 use yard_common::id::{AllocationId, AttemptNumber, Generation, Incarnation, JobId, LeaseId};
 use yard_common::spec::JobSpec;
 use yard_convert::wire::Payload;
 use yard_core::agent::{
     AssignmentId, Chain, DesiredAssignment, DesiredPhase, DesiredSet, Fence, Isolation,
 };
+use yard_core::launch;
 use yard_proto::internal::coordinator_message::Payload as ToAgent;
 use yard_proto::internal::{
     self, AssignmentDetailsMessage, AssignmentRef, ChainTaskRange, GangNode,
@@ -125,21 +127,37 @@ pub(crate) fn desired_set(generation: Generation, allocations: &[u64]) -> Desire
 
 /// The details that the leader sends for the assignment of a single-node job with this command.
 pub(crate) fn assignment_detail(allocation: u64, command: &str) -> AssignmentDetailsMessage {
-    let yaml = format!("name: j\ncommand: {command:?}\n");
-    let spec = JobSpec::from_yaml(&yaml).unwrap_or_else(|problems| panic!("{problems}"));
+    gang_detail(allocation, &format!("name: j\ncommand: {command:?}\n"), 1, 0)
+}
+
+/// The details for one group of a job whose groups each have one rank on this node.
+pub(crate) fn gang_detail(
+    allocation: u64,
+    yaml: &str,
+    group_count: u8,
+    group: u8,
+) -> AssignmentDetailsMessage {
+    let spec = JobSpec::from_yaml(yaml).unwrap_or_else(|problems| panic!("{problems}"));
     let user = nix::unistd::User::from_uid(nix::unistd::geteuid()).unwrap().unwrap();
-    let node = GangNode {
-        group_index: 0,
+    let address = "127.0.0.1";
+    let node = |index: u8| GangNode {
+        group_index: index.into(),
         group_name: "main".into(),
         node_id: FIRST_NODE_ID,
         node_name: NODE_NAME.into(),
-        address: "127.0.0.1".into(),
+        address: address.into(),
         rank_count: 1,
-        first_rank: 0,
+        first_rank: index.into(),
         gpu_count: 0,
         peer_port: 0,
         agent_address: String::new(),
     };
+    let packed_gang = internal::PackedGang { nodes: (0..group_count).map(node).collect() };
+    let launch_node = |group_index| launch::GangNode { group_index, address, rank_count: 1 };
+    let launch_nodes: Vec<_> = (0..group_count).map(launch_node).collect();
+    let amounts = Amounts { cpu_milli: 1_000, memory_bytes: 0, disk_bytes: 0 };
+    let gang = launch::Gang::new(&launch_nodes, group.into(), amounts);
+    let launch = launch::compile(&spec, &gang, &launch::DataSources::NONE).unwrap();
     AssignmentDetailsMessage {
         allocation_id: allocation,
         job_id: JOB_ID,
@@ -149,7 +167,10 @@ pub(crate) fn assignment_detail(allocation: u64, command: &str) -> AssignmentDet
         unix_login: user.name,
         job_file_json: spec.to_json(),
         group_name: "main".into(),
-        gang: vec![node],
+        launch_spec: launch.to_payload().unwrap(),
+        group_index: group.into(),
+        node_rank: group.into(),
+        packed_gang: prost::Message::encode_to_vec(&packed_gang).into(),
         amounts: Some(v1::ResourceAmounts { cpu_milli: 1_000, ..Default::default() }),
         task_count: 1_000,
         tasks: vec![ChainTaskRange {

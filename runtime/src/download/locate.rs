@@ -61,9 +61,6 @@ pub async fn locate<R: RemoteDirectory>(
         let (_, first_kind) =
             lookup.query_kinds(&join_relative(&resolved_path, &name)).await?.swap_remove(0);
         match first_kind {
-            RemoteEntryKind::Link(target) if target.is_empty() => {
-                return Err(not_allowed(TARGET_UNKNOWN_MESSAGE));
-            }
             RemoteEntryKind::Link(target) if target.starts_with('/') => {
                 return Err(not_allowed(&format!("a symlink points outside, to {target}")));
             }
@@ -102,10 +99,6 @@ pub async fn locate<R: RemoteDirectory>(
     }
     Ok(LocatedEntry { path: resolved_path, kind, nodes, missing: missing_messages })
 }
-
-/// The message for a symlink whose target was not reported.
-pub(super) const TARGET_UNKNOWN_MESSAGE: &str =
-    "the agent or coordinator is too old to report symlink targets; upgrade it";
 
 /// The state of one call of [`locate`].
 struct PathLookup<'a, R> {

@@ -1,7 +1,7 @@
 //! Lists everything below a directory on one node.
 
 use super::links::resolve_target;
-use super::locate::{PAGE_ENTRIES_MAX, TARGET_UNKNOWN_MESSAGE, locate};
+use super::locate::{PAGE_ENTRIES_MAX, locate};
 use super::{
     DownloadError, DownloadReport, ListingPage, RemoteDirectory, RemoteEntryKind, RemoteError,
     join_relative,
@@ -47,12 +47,6 @@ pub(super) async fn scan<R: RemoteDirectory>(
     let file_count = entries.values().filter(|kind| **kind != RemoteEntryKind::Directory).count();
     let file_counts_by_node = &mut report.by_node;
     file_counts_by_node.push((node_name.clone(), file_count as u64));
-    if entries.values().any(|kind| matches!(kind, RemoteEntryKind::File { executable: None, .. })) {
-        report.notes.push(format!(
-            "executable bits{} are not set: the agent or coordinator is too old to report them",
-            node_suffix(remote, node)
-        ));
-    }
     let is_link = |path: &str| {
         strip_directory(base_directory, path)
             .is_some_and(|path| matches!(entries.get(path), Some(RemoteEntryKind::Link(_))))
@@ -74,9 +68,6 @@ pub(super) async fn scan<R: RemoteDirectory>(
                     .notes
                     .push(format!("{} is skipped: it is a socket, pipe or device", display_path()));
                 continue;
-            }
-            RemoteEntryKind::Link(target) if target.is_empty() => {
-                Err(TARGET_UNKNOWN_MESSAGE.to_string())
             }
             RemoteEntryKind::Link(target) => match resolve_target(&full_path, target, is_link) {
                 Some(resolved_path) => {

@@ -174,15 +174,14 @@ async fn every_version_of_a_colliding_name_is_kept() {
 #[tokio::test]
 async fn every_skipped_entry_is_reported() {
     let destination = tempfile::tempdir().unwrap();
-    // `old>` is a link whose target an old agent did not report.
-    let remote = fake_nodes(&["a=1 secret=denied old> out>/etc up>..", "gone"]);
+    let remote = fake_nodes(&["a=1 secret=denied out>/etc up>..", "gone"]);
     let report = locate_and_download(&remote, "", destination.path()).await;
     assert_eq!(describe_tree(destination.path()), "a=1");
     let reported_paths = |lines: &[String]| -> Vec<String> {
         lines.iter().map(|line| line.split(" of node").next().unwrap().into()).collect()
     };
     // "the files" is the start of the message for the node that does not answer.
-    assert_eq!(reported_paths(&report.missing), ["the files", "old", "secret"]);
+    assert_eq!(reported_paths(&report.missing), ["the files", "secret"]);
     assert_eq!(reported_paths(&report.notes), ["out", "up"]);
     let error = locate(&remote, "b").await.unwrap_err().to_string();
     assert_eq!(error, "there is no b; not searched: the files of node n2: gone");

@@ -4,6 +4,7 @@
 use super::{Cgroup, CgroupSupport, parse_field};
 use std::fs;
 use std::path::PathBuf;
+use yard_common::ExitCause;
 use yard_common::limits::NODE_CAPACITY_BYTES_MAX;
 
 /// The OOM counters of a cgroup.
@@ -22,6 +23,17 @@ pub enum OomCause {
     Limit,
     /// The node ran out of memory, and the kernel chose a process of this cgroup.
     Node,
+}
+
+impl OomCause {
+    /// The exit cause of a task that was killed for this reason.
+    #[must_use]
+    pub fn exit_cause(self) -> ExitCause {
+        match self {
+            OomCause::Node => ExitCause::NodeOutOfMemory,
+            OomCause::Limit => ExitCause::OutOfMemory,
+        }
+    }
 }
 
 impl OomCounters {

@@ -16,7 +16,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 // A failure to resume reuses the type of a failed mount, since it has the same fields.
-use yard_agent_volumes::mounts::MountFailure as ResumeFailure;
+pub(super) use yard_agent_volumes::mounts::MountFailure as ResumeFailure;
 use yard_common::spec::policy::CheckpointFormat;
 
 /// The subdirectory for checkpoints that must not be loaded. No framework searches it.
@@ -45,9 +45,7 @@ pub(super) fn choose_and_prepare(
     };
     let mut choice = match result {
         // The checkpoint may be missing only because this node lacks the mount.
-        Err(ResumeFailure { reason, is_job_fault: true })
-            if storage == Storage::LocalDisk && input.can_defer_failure =>
-        {
+        Err(ResumeFailure { reason, is_job_fault: true }) if storage == Storage::LocalDisk => {
             let deferred_failure = Some(reason);
             return Ok(ResumeChoice { storage, deferred_failure, ..ResumeChoice::default() });
         }

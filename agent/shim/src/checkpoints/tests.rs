@@ -336,8 +336,6 @@ fn a_checkpoint_that_is_missing_on_a_local_disk_is_not_yet_blamed_on_the_job() {
     fixture.input.directory.clone_from(&fixture.input.configured_directory);
     fixture.input.last_checkpoint = fixture.path_and_step("s2", 2);
     fixture.input.should_check_dir_is_shared = true;
-    assert!(resume::choose_and_prepare(&fixture.input).is_err(), "an older shim needs the error");
-    fixture.input.can_defer_failure = true;
     let ResumeChoice { storage, deferred_failure, .. } = fixture.choose_checkpoint();
     assert_eq!(storage, Storage::LocalDisk);
     assert!(deferred_failure.unwrap().contains("does not exist on node n1"));

@@ -32,7 +32,7 @@ pub struct AssignmentDetails {
     /// allows that only with the setting `jobs_as_agent`.
     #[n(5)]
     pub login: Option<String>,
-    /// The job file in canonical form, for agents that predate launch specs.
+    /// The job file in canonical form. It tells the job's own mounts from those of its pool.
     #[n(6)]
     pub job_file_json: String,
     /// The number of tasks in the job.
@@ -59,12 +59,9 @@ pub struct AssignmentDetails {
     /// The parameters of each task that this assignment runs.
     #[n(14)]
     pub params: Vec<TaskParams>,
-    /// Always empty. Older agents require the field.
+    /// Always empty. After a rollback, 0.26.0 requires the field.
     #[n(15)]
     pub legacy_inherited_variables: Vec<(String, String)>,
-    /// Always `None`: the job's code is described by [`LaunchSpec::code`].
-    #[n(16)]
-    pub legacy_code_dir: Option<String>,
     /// The directory from which the job was submitted.
     #[n(17)]
     pub submit_dir: Option<String>,
@@ -84,13 +81,11 @@ pub struct AssignmentDetails {
     #[n(21)]
     #[cbor(default)]
     pub gpu_parts: u16,
-    /// The cluster's feature level. The agent may still be downgraded to any version that supports
-    /// this level, so the shim records only exit causes that all those versions can read.
+    /// The cluster's feature level when the assignment arrived. After a rollback, 0.26.0 reads it.
     #[n(22)]
     #[cbor(default)]
     pub feature_level: FeatureLevel,
-    /// The launch spec; `None` from an older coordinator, which sends only
-    /// [`AssignmentDetails::job_file_json`].
+    /// The launch spec; `None` if the coordinator could not compile one, or 0.1.0 wrote the file.
     #[n(23)]
     #[cbor(default)]
     pub launch: Option<LaunchSpec>,
@@ -167,6 +162,14 @@ pub struct ArrayIndexRange {
 }
 
 impl AssignmentDetails {
+    /// The launch spec.
+    ///
+    /// # Errors
+    /// If the assignment has none.
+    pub fn launch_spec(&self) -> Result<LaunchSpec, PrepareError> {
+        self.launch.clone().ok_or(PrepareError::NoLaunchSpec)
+    }
+
     /// The user-visible index of the task at a position: `array: 5,10` has the tasks 5 and 10, at
     /// positions 0 and 1.
     #[must_use]
@@ -190,7 +193,7 @@ impl AssignmentDetails {
     pub fn uses_gang_link(&self, is_single_host: bool) -> bool {
         // The preflight check, in which the nodes test that they can reach each other, needs the
         // link.
-        let uses_link = |launch: LaunchSpec| match launch.start_mode {
+        let uses_link = |launch: &LaunchSpec| match launch.start_mode {
             // A program such as `mpirun` starts the ranks of all nodes through the link.
             StartMode::Program(_) => true,
             // The first rank starts the others, and may reach their nodes without the link. So
@@ -203,7 +206,7 @@ impl AssignmentDetails {
             }
             StartMode::Ranks => launch.has_preflight_check,
         };
-        self.nodes.len() > 1 && self.launch_spec().is_ok_and(uses_link)
+        self.nodes.len() > 1 && self.launch.as_ref().is_some_and(uses_link)
     }
 
     /// Finds a node that would prevent a gang link: it is a parent in the gang's tree, but its

@@ -3,7 +3,7 @@
 //! The prepare steps ([`crate::prepare`]) build the `Sandbox` of an assignment. The assignment's
 //! tasks run there in turn, and a `TaskLaunch` lists the processes of each.
 //!
-//! - `assignment`, `shim_input` and `legacy_spec` define the shim's input.
+//! - `assignment` and `shim_input` define the shim's input.
 //! - `sandbox`, `task`, `command`, `environment`, `container` and `virtual_env` build the
 //!   processes.
 //! - `offer` defines `GangOffer`, the data that a gang's nodes exchange before their first task.
@@ -27,7 +27,6 @@ mod container;
 mod cpus;
 mod environment;
 pub(crate) mod interface;
-mod legacy_spec;
 mod library_cache;
 mod library_state;
 mod metrics;

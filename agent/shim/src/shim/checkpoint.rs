@@ -116,8 +116,13 @@ impl Shim {
                 running_task.timed_requests.time_limit_request_at_ms = Some(now_ms);
                 running_task.timed_requests.later_report_count = 0;
                 let requester = self.sandbox.as_ref().and_then(Sandbox::checkpoint_requester);
-                // On an error, the request counts as seen.
-                let _ = requester.map(|requester| requester.watch_for_reads());
+                // After an error, the request creates the link itself, with a time that counts as
+                // seen. If that fails too, there is no request for the job to see.
+                if let Some(Err(error)) = requester.map(|requester| requester.watch_for_reads()) {
+                    log(format_args!(
+                        "shim: cannot watch the checkpoint request for reads: {error}"
+                    ));
+                }
                 // This reason differs from the "timed out" of a stop: the job may keep running.
                 self.request_checkpoint_or_log("time limit");
             }
@@ -259,7 +264,7 @@ impl RunningTask {
 
     /// Writes a line to the task's findings, and to the stderr of this local rank. If the task has
     /// no such rank, uses the stderr of its first process.
-    fn write_warning(&self, sandbox: &Sandbox, local_rank: Option<u32>, text: &str) {
+    pub(super) fn write_warning(&self, sandbox: &Sandbox, local_rank: Option<u32>, text: &str) {
         self.task_launch.log_finding(text);
         let processes = &self.task_launch.processes;
         let process =

@@ -52,7 +52,7 @@ pub enum ToShim {
     #[n(11)]
     Permit(#[n(0)] Permit),
     /// A rank on another node failed: sample the ranks' stacks, then act as for `SendStopSignal`.
-    /// That command always follows, because older shims skip this one.
+    /// That command always follows, since only it is sent again after a reconnect.
     #[n(12)]
     SampleAndStop,
 }

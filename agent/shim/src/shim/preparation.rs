@@ -324,12 +324,8 @@ impl Shim {
             None if execution.program.prints_own_error => {}
             None => execution.append_to_stderr_log(&format!("{name} failed: {cause:#}")),
         }
-        let oom_exit_cause = self
-            .sandbox
-            .as_ref()
-            .zip(oom_cause)
-            .map(|(sandbox, oom_cause)| sandbox.oom_exit_cause(oom_cause));
-        let node_oom_exit_cause = oom_exit_cause
+        let node_oom_exit_cause = oom_cause
+            .map(OomCause::exit_cause)
             .filter(|cause| *cause == ExitCause::NodeOutOfMemory && !execution.has_timed_out);
         let failure_kind = classify_failure(
             execution.program.failure_kind,

@@ -285,8 +285,7 @@ impl Shim {
         };
         if !checkpoint_settings.are_reports_accepted {
             return Err(
-                "the job was submitted while the cluster was below feature level 8, which \
-                 reports require; run `yard cluster raise-level`, then submit the job again"
+                "the job was submitted before the cluster supported reports; submit it again"
                     .into(),
             );
         }

@@ -400,8 +400,7 @@ impl Shim {
             }
             self.receive_agent_commands()?;
             let Ok(connection) = FramedConnection::new(stream) else { continue };
-            // Forget the time limit. A current agent sends it again. An agent of an earlier version
-            // would never update it, so it could become stale.
+            // Forget the time limit. The new agent sends it again, unless it has been removed.
             self.time_limit_ms = None;
             self.journal.attach_agent(connection);
             self.shutdown_detector.on_agent_connected();

@@ -181,7 +181,7 @@ impl Response {
         let pieces = &mut self.pieces;
         let mut piece =
             with_timeout(async { pieces.next().await.unwrap_or_else(truncated) }).await?;
-        // Older versions send the whole rest of the archive.
+        // Excess data would overwrite the next chunk.
         piece.truncate(usize::try_from(self.remaining_bytes).unwrap_or(usize::MAX));
         self.remaining_bytes -= piece.len() as u64;
         Ok(Some(piece))

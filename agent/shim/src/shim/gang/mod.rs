@@ -424,9 +424,5 @@ mod tests {
         };
         let bytes = minicbor::to_vec(&offer).unwrap();
         assert_eq!(minicbor::decode::<GangOffer>(&bytes).unwrap(), offer);
-        // The encoding of the previous version.
-        let bytes = minicbor::to_vec((&offer.preflight_ports, offer.mpi_kind)).unwrap();
-        let older_offer = GangOffer { pmix_nonce: None, can_all_reduce: false, ..offer };
-        assert_eq!(minicbor::decode::<GangOffer>(&bytes).unwrap(), older_offer);
     }
 }

@@ -22,9 +22,6 @@ const LOG_TARGET: &str = "yard_agent::mounts::kind::cache";
 
 /// The name of the symlink in the volume's directory.
 const CACHE_LINK: &str = "cache";
-/// The start of a cache directory's name if an older agent requested the mount. A timestamp
-/// follows, so this cache is not reused either.
-const LEGACY_CACHE_NAME_PREFIX: &str = "kept";
 /// The directory in the cache where rclone keeps a state file for each cached file. The state file
 /// records whether that file is *dirty*: not uploaded yet.
 const UPLOAD_STATES_DIR: &str = "vfsMeta";
@@ -39,14 +36,7 @@ pub(super) fn create(
     volume: VolumeDirectory<'_>,
 ) -> Result<String, MountFailure> {
     let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    // A request from an older agent has no cache prefix, and gets a cache in the volume's
-    // directory.
-    let path_prefix = if request.cache_prefix.is_empty() {
-        volume.file_path(LEGACY_CACHE_NAME_PREFIX).to_string_lossy().into_owned()
-    } else {
-        request.cache_prefix.clone()
-    };
-    let cache_dir = format!("{path_prefix}.{}", since_epoch.as_nanos());
+    let cache_dir = format!("{}.{}", request.cache_prefix, since_epoch.as_nanos());
     let to_message = |error: io::Error| format!("cannot create {cache_dir}: {error}");
     if cache_dir.contains(',') {
         return Err(format!("the volume cache path must not contain a comma: {cache_dir}").into());
