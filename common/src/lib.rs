@@ -24,6 +24,7 @@
 //! - `limits`: the limits that several crates share, with compile-time checks of their relations
 //! - `log_labels`: the labels that identify a node's messages in a job's logs
 //! - `code`: error codes, not a job's code; each has a page in `docs/errors`
+//! - `diagnostic`: the type of errors and advice, with a code, a field, a message and a fix
 //!
 //! Types that are stored (in the log, in snapshots, by an agent) have numbered fields (`#[n(..)]`).
 //! A number is never reused for another field.
@@ -38,6 +39,7 @@ pub mod code;
 pub mod condition;
 mod csv;
 pub mod decode;
+pub mod diagnostic;
 pub mod egress;
 pub mod environment;
 pub mod gpu;
@@ -57,5 +59,6 @@ pub mod unix_account;
 pub use amount::{Amounts, Bytes, Cpus};
 pub use cause::ExitCause;
 pub use code::ErrorCode;
+pub use diagnostic::Diagnostic;
 pub use reason::PendingReason;
 pub use spec::time::{format_duration, format_rounded_duration};

@@ -78,7 +78,7 @@ pub use json_schema::json_schema;
 pub use lints::wrappers::{ArgumentSink, find_argument_sink};
 pub use nearest::closest_match;
 pub use print::schema;
-pub use problem::{Problem, Problems, Warning};
+pub use problem::Problems;
 pub use reference::reference_page;
 pub use typography::split_shell_words;
 

@@ -6,11 +6,12 @@
 //! parameters.
 
 use super::each::ParamName;
-use super::problem::{Issue, Problem, Problems, escaped_excerpt};
+use super::problem::{Issue, Problems, escaped_excerpt};
 use super::rows::{Rows, syntax_problem};
 use super::text::Ident;
 use super::tree::{Key, Node, Style, Value};
 use super::walk::Scalar;
+use crate::Diagnostic;
 use crate::csv::{Field, Record, Records, SEPARATORS};
 use crate::limits::ARRAY_EACH_ROWS_MAX;
 
@@ -23,7 +24,7 @@ pub(super) fn read(text: &str, rows: &mut Rows, problems: &mut Problems) {
 }
 
 /// A problem that stops the reading of the table.
-type FatalProblem = Box<Problem>;
+type FatalProblem = Box<Diagnostic>;
 
 /// The `column` of a problem that concerns a whole line.
 const WHOLE_LINE: u32 = 0;
@@ -156,12 +157,12 @@ fn validate_columns(
         } else {
             ParamName::parse(text).err()
         };
-        if let Some(Issue { code, message, suggestion, fix }) = name_issue {
+        if let Some(Issue { code, message, suggestion, fix, .. }) = name_issue {
             let message =
                 format!("{} is not a valid parameter name: {message}", escaped_excerpt(text));
             let name_problem =
                 syntax_problem(header_line, *column, &message, &format!("{fix} in this line"));
-            problems.push(Problem { code, nearest: suggestion, ..name_problem });
+            problems.push(Diagnostic { nearest: suggestion, ..name_problem.with_code(code) });
         } else if let Some(earlier_index) = named_indexes[..position].iter().find(has_same_name) {
             let message = if header[*earlier_index].text == *text {
                 format!("two columns are named {}", escaped_excerpt(text))

@@ -1,9 +1,10 @@
 //! Tests how parameter files become the rows of `array.each`, and how their errors are reported.
 
+use yard_common::Diagnostic;
 use yard_common::ErrorCode;
 use yard_common::limits::{ARRAY_EACH_ROWS_MAX, SPEC_BYTES_MAX};
 use yard_common::spec::parameter::params_variable_value;
-use yard_common::spec::{Draft, JobSpec, Problem};
+use yard_common::spec::{Draft, JobSpec};
 
 fn draft_with_rows(array_flag: Option<&str>, file_name: &str, bytes: &[u8]) -> Draft {
     let mut draft = Draft::empty();
@@ -20,12 +21,12 @@ fn spec_with_rows(file_name: &str, text: &str) -> JobSpec {
     spec.unwrap_or_else(|problems| panic!("{text}\n{problems}"))
 }
 
-fn parameter_file_problems(file_name: &str, bytes: &[u8]) -> Vec<Problem> {
+fn parameter_file_problems(file_name: &str, bytes: &[u8]) -> Vec<Diagnostic> {
     draft_with_rows(None, file_name, bytes).validate().unwrap_err().list().to_vec()
 }
 
 /// Formats each problem as `LOCATION FIELD`. The space remains even if the problem names no field.
-fn locations_and_fields(problems: &[Problem]) -> Vec<String> {
+fn locations_and_fields(problems: &[Diagnostic]) -> Vec<String> {
     problems.iter().map(|problem| format!("{} {}", problem.at, problem.field)).collect()
 }
 
@@ -128,7 +129,7 @@ fn array_flag_selects_rows_and_keeps_its_concurrency_limit() {
     assert_eq!(all_rows_spec.parameters(2), [("lr", "3".to_string())]);
     let out_of_range_problems = validate_with_array_flag("2-3").unwrap_err();
     assert_eq!(out_of_range_problems.list()[0].field, "array.indices");
-    assert_eq!(out_of_range_problems.list()[0].code, ErrorCode::OutOfRange);
+    assert_eq!(out_of_range_problems.list()[0].error_code(), Some(ErrorCode::OutOfRange));
 }
 
 #[test]

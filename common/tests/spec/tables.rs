@@ -1,13 +1,14 @@
 //! Tests parameter files in the forms in which spreadsheets, scripts and people write them. Also
 //! tests that flags and job files accept numbers with an exponent.
 
-use yard_common::spec::{Draft, JobSpec, Problem};
+use yard_common::Diagnostic;
+use yard_common::spec::{Draft, JobSpec};
 
 /// Returns the job for a parameter file, and the notes on how the file was interpreted.
 fn read_parameter_file(
     file_name: &str,
     bytes: &[u8],
-) -> Result<(JobSpec, Vec<String>), Vec<Problem>> {
+) -> Result<(JobSpec, Vec<String>), Vec<Diagnostic>> {
     let mut draft = Draft::empty();
     draft.set("command", "a", "--command");
     // Each row of the file becomes one task.
@@ -33,7 +34,7 @@ fn expect_one_problem(text: &str) -> (String, String) {
     let problems =
         read_parameter_file("p.csv", text.as_bytes()).map(|(spec, _)| spec.to_json()).unwrap_err();
     assert_eq!(problems.len(), 1, "{text:?}: {problems:?}");
-    let Problem { at: location, message, nearest: suggestion, fix, .. } = &problems[0];
+    let Diagnostic { at: location, message, nearest: suggestion, fix, .. } = &problems[0];
     let suggestion = suggestion.as_deref().unwrap_or_default();
     (location.to_string(), format!("{message} / {suggestion} / {fix}"))
 }

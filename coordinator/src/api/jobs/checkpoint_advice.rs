@@ -164,7 +164,7 @@ pub(crate) fn image_workdir_warning(
              checkpoints that they save to ./{} are deleted with the attempt",
             relative_dir.display()
         );
-        let fix = yard_present::cli_phrases::MOVE_CHECKPOINTS;
+        let fix = "save to $YARD_CHECKPOINT_DIR or to that absolute path, or set `workdir`";
         warning("checkpoint.dir", message, fix)
     })
 }

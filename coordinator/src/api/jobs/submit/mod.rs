@@ -663,7 +663,7 @@ fn spec_warnings(state: &State, submission: &JobSubmission, spec: &JobSpec) -> V
     if spec.workdir.is_none() && spec.code.is_none() && !submission.compiled.has_image() {
         let message = "the job has no working directory, so its ranks start in a temporary one, \
                        which is deleted with its files after the attempt";
-        let fix = yard_present::cli_phrases::SET_WORKDIR;
+        let fix = "to keep files, declare `outputs` or set `workdir`";
         let field = "workdir".into();
         warnings.push(Warning { field, message: message.into(), fix: fix.into() });
     }
