@@ -1,6 +1,6 @@
 //! The RPCs of the public API: unary calls, and the opening of streams.
 
-use crate::{Client, ClientError, DetailedError, FileStream, Logs, Watch, new_request_id};
+use crate::{Client, ClientError, FileStream, Logs, Watch, new_request_id};
 use bytes::Bytes;
 use std::pin::Pin;
 use tonic::client::Grpc;
@@ -21,18 +21,7 @@ impl Client {
     ///
     /// # Errors
     /// See [`ClientError`].
-    pub async fn call<R: UnaryRequest>(&self, request: R) -> Result<R::Response, ClientError> {
-        self.call_detailed(request).await.map_err(|detailed| detailed.error)
-    }
-
-    /// Like [`Client::call`], but an error also has the field that the server refused.
-    ///
-    /// # Errors
-    /// See [`DetailedError`].
-    pub async fn call_detailed<R: UnaryRequest>(
-        &self,
-        mut request: R,
-    ) -> Result<R::Response, DetailedError> {
+    pub async fn call<R: UnaryRequest>(&self, mut request: R) -> Result<R::Response, ClientError> {
         if let Some(request_id) = request.request_id_mut().filter(|id| id.is_empty()) {
             *request_id = convert::request_id_to_bytes(new_request_id());
         }
@@ -46,8 +35,8 @@ impl Client {
         &self,
         path: &'static str,
         message: Bytes,
-    ) -> Pin<Box<dyn Future<Output = Result<Bytes, DetailedError>> + Send + '_>> {
-        Box::pin(self.call_with_retries_detailed(move |channel| {
+    ) -> Pin<Box<dyn Future<Output = Result<Bytes, ClientError>> + Send + '_>> {
+        Box::pin(self.call_with_retries(move |channel| {
             let mut request = Request::new(message.clone());
             // With this deadline, the server can stop working on a request that the client has
             // abandoned.

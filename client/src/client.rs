@@ -2,7 +2,7 @@
 //!
 //! The *roster* is the list of the cluster's coordinators, which the API calls its members.
 
-use crate::error::{ClientError, DetailedError, RetryDecision, decide_retry, describe_status};
+use crate::error::{ClientError, RetryDecision, decide_retry, describe_status};
 use crate::failover::{AddressRotation, NextTry, RetryState};
 use parking_lot::{Mutex, MutexGuard};
 use std::collections::BTreeMap;
@@ -221,17 +221,6 @@ impl Client {
     where
         F: Future<Output = Result<Response<T>, Status>>,
     {
-        self.call_with_retries_detailed(call).await.map_err(|detailed| detailed.error)
-    }
-
-    /// Like [`Client::call_with_retries`], but keeps the details of a refusal.
-    pub(crate) async fn call_with_retries_detailed<T, F>(
-        &self,
-        call: impl Fn(Channel) -> F,
-    ) -> Result<T, DetailedError>
-    where
-        F: Future<Output = Result<Response<T>, Status>>,
-    {
         let started_at = Instant::now();
         let mut has_reported_wait = false;
         let deadline = started_at + self.retry_timeout;
@@ -292,7 +281,7 @@ impl Client {
             // Try every coordinator at least once, even if one that hangs has used up the retry
             // timeout.
             if is_out_of_time && retry_state.tried_address_count() >= coordinator_count {
-                return Err(retries_exhausted_error(retry_state).into());
+                return Err(retries_exhausted_error(retry_state));
             }
             if !has_reported_wait && started_at.elapsed() >= WAIT_REPORT_DELAY {
                 has_reported_wait = true;

@@ -1,6 +1,7 @@
 //! The errors of calls, and the decision whether to retry a call.
 
 use tonic::{Code, Status};
+use yard_common::Diagnostic;
 use yard_proto::convert::error::ErrorStatus;
 use yard_proto::v1::ProblemList;
 use yard_runtime::identity::{IdentityError, TokenError};
@@ -9,8 +10,6 @@ use yard_runtime::tls::{ConnectError, TlsError};
 /// The key in a refusal's metadata whose value is the leader's `host:port`. Only refusals with a
 /// stable error code have metadata.
 pub(crate) const LEADER_METADATA_KEY: &str = "leader";
-/// The key in a refusal's metadata whose value is the path of the invalid field.
-const FIELD_METADATA_KEY: &str = "field";
 
 /// Why a call failed.
 #[derive(Debug, thiserror::Error)]
@@ -67,44 +66,26 @@ fn format_last_errors(last_errors: &[(String, String)]) -> String {
     lines.join("; ")
 }
 
-/// A server's refusal of a request: the parts of the decoded [`ErrorStatus`] that callers need.
+/// A server's refusal of a request. It dereferences to its [`Diagnostic`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Refusal {
     /// The gRPC status code.
     pub status: Code,
-    /// The stable error code, such as `Y2003`, if the server sent one.
-    pub code: Option<String>,
-    /// The human-readable message.
-    pub message: String,
+    /// The code, the field and the message that the server sent.
+    pub diagnostic: Box<Diagnostic>,
+}
+
+impl std::ops::Deref for Refusal {
+    type Target = Diagnostic;
+
+    fn deref(&self) -> &Diagnostic {
+        &self.diagnostic
+    }
 }
 
 impl std::fmt::Display for Refusal {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(&self.message)
-    }
-}
-
-/// A [`ClientError`], with the details that [`Refusal`] lacks. `Refusal` cannot get new fields,
-/// because it is released, and programs construct and destructure it.
-#[derive(Debug)]
-#[non_exhaustive]
-pub struct DetailedError {
-    /// Why the call failed.
-    pub error: ClientError,
-    /// The path of the invalid field, such as `mounts[0].path`, if the server sent one.
-    pub field: Option<String>,
-}
-
-impl From<ClientError> for DetailedError {
-    fn from(error: ClientError) -> DetailedError {
-        DetailedError { error, field: None }
-    }
-}
-
-impl From<Status> for DetailedError {
-    fn from(status: Status) -> DetailedError {
-        let field = ErrorStatus::from_status(&status).metadata.remove(FIELD_METADATA_KEY);
-        DetailedError { error: status.into(), field }
     }
 }
 
@@ -147,13 +128,11 @@ pub(crate) fn decide_retry(status: &Status) -> RetryDecision {
 
 impl From<Status> for ClientError {
     fn from(status: Status) -> ClientError {
-        let ErrorStatus { code: grpc_code, reason: error_code, message, problems, .. } =
-            ErrorStatus::from_status(&status);
-        if let Some(problems) = problems {
-            return ClientError::Problems { message, problems };
+        let error = ErrorStatus::from_status(&status);
+        if let Some(problems) = error.problems {
+            return ClientError::Problems { message: error.message, problems };
         }
-        let error_code = (!error_code.is_empty()).then_some(error_code);
-        let refusal = Refusal { status: grpc_code, code: error_code, message };
+        let refusal = Refusal { status: error.code, diagnostic: error.into_diagnostic().into() };
         match refusal.status {
             Code::PermissionDenied | Code::Unauthenticated => ClientError::Denied(refusal),
             _ => ClientError::Refused(refusal),

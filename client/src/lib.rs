@@ -12,7 +12,7 @@
 //! - [`login()`] exchanges a login token for an identity, after it has authenticated the server.
 //! - [`Roster`] is the list of coordinators that a client has learned from the cluster.
 //! - [`ClientError`] has a variant for each kind of failure that a caller can handle.
-//!   [`DetailedError`] adds the field that the server refused.
+//!   It converts to a [`yard_common::Diagnostic`], which adds the fix.
 #![forbid(unsafe_code)]
 #![cfg_attr(not(test), deny(clippy::unwrap_used))]
 
@@ -23,6 +23,7 @@ mod error;
 mod exec;
 mod failover;
 mod files;
+mod fixes;
 mod login;
 mod logs;
 mod reopen;
@@ -39,9 +40,10 @@ pub const INVALID_ARGUMENT: tonic::Code = tonic::Code::InvalidArgument;
 /// The gRPC code for a call that the coordinator's version does not have.
 pub const UNIMPLEMENTED: tonic::Code = tonic::Code::Unimplemented;
 pub use code::{Upload, UploadSender};
-pub use error::{ClientError, DetailedError, Refusal};
+pub use error::{ClientError, Refusal};
 pub use exec::{Exec, Forward, InputSender, InteractiveStream, StreamClosed};
 pub use files::FileStream;
+pub use fixes::{CREDENTIAL_FILE_VARIABLE, CREDENTIAL_VARIABLE, has_credential};
 pub use login::{LoggedIn, login, login_at_any, login_through};
 pub use logs::{LogItem, Logs};
 pub use watch::{Watch, WatchItem};

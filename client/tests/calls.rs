@@ -290,7 +290,7 @@ async fn permission_denial_is_not_retried() {
 }
 
 #[tokio::test]
-async fn detailed_error_has_the_refused_field() {
+async fn a_refusal_has_the_refused_field() {
     let authority = new_authority();
     let mut tasks = new_tokio_tasks();
     let refusal = ErrorStatus::new(Code::InvalidArgument, ErrorCode::InvalidArgument, "too long");
@@ -298,9 +298,11 @@ async fn detailed_error_has_the_refused_field() {
     let script = Script { add_errors, ..Script::default() };
     let (address, _) = start_coordinator(&mut tasks, &authority, script).await;
     let client = new_client(&authority, &[address], LONG_RETRY_TIMEOUT);
-    let detailed = client.call_detailed(AddUserRequest::default()).await.unwrap_err();
-    assert_eq!(detailed.field.as_deref(), Some("name"));
-    assert!(matches!(detailed.error, ClientError::Refused(_)), "{detailed:?}");
+    let error = client.call(AddUserRequest::default()).await.unwrap_err();
+    assert!(
+        matches!(&error, ClientError::Refused(refusal) if refusal.field == "name"),
+        "{error:?}"
+    );
 }
 
 #[tokio::test]

@@ -188,7 +188,8 @@ pub(crate) async fn rerun_job(
     let result = retry::retry_with_request_id(&caller, &options, request_id, add_job).await;
     match result {
         Err(error) if new_jobs.is_empty() => return Err(error.into()),
-        Err(error) => caller.add_warnings([format!("the other tasks were not submitted: {error}")]),
+        Err(error) => caller
+            .add_warnings([format!("the other tasks were not submitted: {}", error.summary())]),
         Ok(()) => {}
     }
     let message = new_jobs.iter().map(|job| &*job.summary).collect::<Vec<_>>().join("; ");

@@ -6,6 +6,7 @@ use crate::app::AuthenticatedUser;
 use crate::error::{Result, WebError};
 use schemars::JsonSchema;
 use serde::Deserialize;
+use yard_common::Diagnostic;
 use yard_proto::v1;
 use yard_sdk::adjust::{describe_changes, resolve_time_limit_ms};
 
@@ -46,8 +47,7 @@ pub(crate) async fn set_job(
     } else {
         caller.client.adjust(request).await?
     };
-    caller
-        .add_warnings(response.warnings.iter().map(yard_present::view::submission::format_warning));
+    caller.add_warnings(response.warnings.iter().map(|it| Diagnostic::from(it).summary()));
     let changes =
         describe_changes(&response.before.unwrap_or_default(), &response.after.unwrap_or_default());
     let changes = changes.lines().collect::<Vec<_>>().join("; ");

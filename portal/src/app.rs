@@ -166,9 +166,9 @@ impl AuthenticatedUser {
         self.warnings.lock().clear();
     }
 
-    /// The warnings so far, reworded so that they name no CLI flags or gRPC fields.
+    /// The warnings so far.
     pub(crate) fn warnings(&self) -> Vec<String> {
-        self.warnings.lock().iter().map(|text| crate::portal_terms::reword(text)).collect()
+        self.warnings.lock().iter().cloned().collect()
     }
 
     pub(crate) fn has_role(&self, role: Role, workspace: &str) -> bool {
@@ -213,9 +213,11 @@ impl FromRequestParts<Arc<App>> for AuthenticatedUser {
         let warnings = Arc::<Mutex<BTreeSet<String>>>::default();
         let shared_warnings = Arc::clone(&warnings);
         let on_notice = Arc::new(move |notice| {
-            if let Notice::Note(text) | Notice::Warning(text) = notice {
-                shared_warnings.lock().insert(text);
-            }
+            shared_warnings.lock().extend(match notice {
+                Notice::Note(text) | Notice::Warning(text) => Some(text),
+                Notice::RetryNote(advice) | Notice::RetryWarning(advice) => Some(advice.summary()),
+                _ => None,
+            });
         });
         Ok(AuthenticatedUser {
             cluster: Cluster::with_client(
@@ -240,7 +242,7 @@ async fn authenticate(session: &Session) -> Result<v1::User> {
     }
     match session.client.who_am_i(v1::WhoAmIRequest {}).await {
         Err(ClientError::Denied(refusal)) => {
-            Err(WebError::unauthenticated(refusal.message, /* fix */ ""))
+            Err(WebError::unauthenticated(&refusal.message, /* fix */ ""))
         }
         result => Ok(result?.user.unwrap_or_default()),
     }

@@ -1,6 +1,6 @@
-//! Errors with their HTTP status.
+//! Errors with their HTTP status, in the shape of the REST API. They omit a diagnostic's hint for
+//! the CLI.
 
-use crate::portal_terms::reword;
 use axum::Extension;
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
@@ -8,8 +8,8 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use yard_client::{ClientError, INVALID_ARGUMENT};
 use yard_common::ErrorCode;
-use yard_present::problems;
-use yard_sdk::{Error as SdkError, ErrorKind};
+use yard_common::diagnostic::{Diagnostic, ErrorKind};
+use yard_proto::convert::error::AFTER_KEY_FIELD;
 
 pub(crate) type Result<T> = std::result::Result<T, WebError>;
 
@@ -109,23 +109,29 @@ impl Problem {
     }
 }
 
-impl From<problems::Problem> for Problem {
-    fn from(problem: problems::Problem) -> Problem {
-        let problems::Problem { code, field, line, column, value, message, fix, nearest, .. } =
-            problem;
-        let fix = nearest.map_or(reword(&fix), |spelling| format!("did you mean {spelling}?"));
-        Problem { code, field, line, column, value, message: reword(&message), fix }
+impl From<Diagnostic> for Problem {
+    fn from(Diagnostic { code, at, field, value, message, nearest, fix, .. }: Diagnostic) -> Self {
+        let fix = nearest.map_or(fix, |spelling| format!("did you mean {spelling}?"));
+        let (line, column) = (at.job_file_line(), at.column as usize);
+        Problem { code: code.unwrap_or_default(), field, line, column, value, message, fix }
     }
 }
 
 impl From<&yard_common::spec::Problems> for WebError {
     fn from(problems: &yard_common::spec::Problems) -> WebError {
-        WebError::invalid_job(problems::from_parser(problems).into_iter().map(Into::into).collect())
+        WebError::invalid_job(problems.list().iter().cloned().map(Into::into).collect())
     }
 }
 
-impl From<SdkError> for WebError {
-    fn from(SdkError { kind, code, message, fix, problems }: SdkError) -> WebError {
+impl From<Diagnostic> for WebError {
+    fn from(Diagnostic { kind, code, field, message, fix, problems, .. }: Diagnostic) -> WebError {
+        // The portal has its own names for the fields that select a page.
+        if field == AFTER_KEY_FIELD {
+            return WebError::invalid(
+                "invalid `after`",
+                "use the `next` value of the previous page",
+            );
+        }
         // For an invalid job, `message` is formatted for a terminal, so build a new one from the
         // problems.
         if !problems.is_empty() {
@@ -141,7 +147,7 @@ impl From<SdkError> for WebError {
             ErrorKind::Unreachable => StatusCode::SERVICE_UNAVAILABLE,
             ErrorKind::Local => StatusCode::INTERNAL_SERVER_ERROR,
         };
-        WebError { code, ..WebError::new(status, reword(&message), &reword(&fix)) }
+        WebError { code, ..WebError::new(status, message, &fix) }
     }
 }
 
@@ -149,7 +155,7 @@ impl From<ClientError> for WebError {
     fn from(error: ClientError) -> WebError {
         let is_invalid =
             matches!(&error, ClientError::Refused(refusal) if refusal.status == INVALID_ARGUMENT);
-        let error = WebError::from(SdkError::from(error));
+        let error = WebError::from(Diagnostic::from(error));
         WebError {
             status: if is_invalid { StatusCode::BAD_REQUEST } else { error.status },
             ..error
@@ -168,7 +174,30 @@ impl IntoResponse for WebError {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use yard_proto::convert::ConvertError;
+    use yard_proto::convert::error::ErrorStatus;
     use yard_proto::v1;
+
+    #[test]
+    fn an_error_has_no_hint_for_the_cli() {
+        assert_eq!(
+            WebError::from(ClientError::NoAddress).message_with_fix(),
+            "no coordinator address is configured; check that the coordinators are running, and \
+             try again"
+        );
+        let rows = vec!["1"; yard_common::limits::ARRAY_EACH_ROWS_MAX + 1].join(",");
+        let yaml = format!("command: a\narray: {{each: [{rows}]}}");
+        let problems = yard_common::spec::JobSpec::from_yaml(&yaml).unwrap_err();
+        assert!(problems.to_string().contains("--rows-per-task"));
+        assert!(!WebError::from(&problems).fix.contains("--"));
+    }
+
+    #[test]
+    fn a_bad_page_key_is_reported_under_the_portals_name() {
+        let status = ErrorStatus::from(&ConvertError::BadKey);
+        let error = WebError::from(status.into_diagnostic());
+        assert_eq!((error.status, &*error.message), (StatusCode::BAD_REQUEST, "invalid `after`"));
+    }
 
     #[test]
     fn problem_list_of_a_coordinator_becomes_a_one_line_error_with_a_code() {

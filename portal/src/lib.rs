@@ -14,7 +14,6 @@
 //! - `queries`, `actions`, `submit`, `logs`, `files`: the operations that pages and the API share
 //! - `adjust`: changing the limits and the priority of a job
 //! - `job_file`: job files as YAML and as a form; `cloning`: editable copies of jobs
-//! - `portal_terms`: rewords the messages that were written for the CLI
 //! - `wait_reasons`, `row_details`: cached details of table rows, fetched in the background
 //! - `preview`: turns the start of a file into text or a table
 //! - `python`: the jobs and the values of the Python SDK; `item_results`: the result of each item
@@ -53,7 +52,6 @@ mod outbound;
 mod outcomes;
 mod pages;
 mod pools;
-mod portal_terms;
 mod preview;
 mod python;
 mod queries;

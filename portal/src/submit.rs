@@ -10,11 +10,11 @@ use crate::sessions::sha256;
 use schemars::JsonSchema;
 use serde::Deserialize;
 use serde_json::{Map, Value};
-use yard_client::DetailedError;
-use yard_common::ErrorCode;
+use yard_client::ClientError;
 use yard_common::spec::confidential::HIDDEN;
 use yard_common::spec::run::InheritEnv;
 use yard_common::spec::{Draft, JobSpec};
+use yard_common::{Diagnostic, ErrorCode};
 use yard_present::view;
 use yard_proto::v1;
 
@@ -74,12 +74,15 @@ pub(crate) async fn submit(user: &AuthenticatedUser, submission: Submission) -> 
         add_inherited_parts(&mut request, &spec, original)
             .map_err(|error| add_line_numbers(error, &text))?;
     }
-    let response = user.client.call_detailed(request).await;
-    let response = response.map_err(|DetailedError { error, field, .. }| {
-        add_line_numbers(with_field_problem(error.into(), field.as_deref()), &text)
+    let response = user.client.call(request).await.map_err(|error| {
+        let field = match &error {
+            ClientError::Refused(refusal) => refusal.field.clone(),
+            _ => String::new(),
+        };
+        add_line_numbers(with_field_problem(error.into(), &field), &text)
     })?;
     user.add_warnings(view::price::notes(&response.prices));
-    user.add_warnings(response.warnings.iter().map(view::submission::format_warning));
+    user.add_warnings(response.warnings.iter().map(|it| Diagnostic::from(it).summary()));
     if dry_run {
         return Ok(success_outcome(user, "the job is valid; it was not submitted".into()));
     }
@@ -183,14 +186,13 @@ fn unavailable_code_problem() -> Problem {
 
 /// If a coordinator has refused one `field` of a job, adds a problem for that field to the error.
 /// An error about missing code is replaced by a problem for the field `code`.
-fn with_field_problem(error: WebError, field: Option<&str>) -> WebError {
+fn with_field_problem(error: WebError, field: &str) -> WebError {
     if error.code == Some(ErrorCode::CodeMissing.to_string()) {
         return WebError {
             status: error.status,
             ..WebError::invalid_job(vec![unavailable_code_problem()])
         };
     }
-    let Some(field) = field.or_else(|| field_in_message(&error)) else { return error };
     let top_level_field = field.split(['.', '[']).next().unwrap_or_default();
     if !error.problems.is_empty() || !schema::is_field(top_level_field) {
         return error;
@@ -205,11 +207,6 @@ fn with_field_problem(error: WebError, field: Option<&str>) -> WebError {
         ..Problem::default()
     };
     WebError { problems: vec![problem], ..error }
-}
-
-/// Older coordinators send some fields only in the message, as `FIELD: PROBLEM`.
-fn field_in_message(error: &WebError) -> Option<&str> {
-    error.message.split_once(": ").map(|(field, _)| field)
 }
 
 /// Gives each problem that has no line number the line of its field in the job file.
@@ -248,10 +245,10 @@ mod tests {
                 .collect()
         };
         let invalid = StatusCode::BAD_REQUEST;
-        assert_eq!(problems(invalid, "env.A: bad: very", Some("env.A")), ["env.A|bad: very"]);
-        assert_eq!(problems(invalid, "too many", Some("nodes")), ["nodes|too many"]);
-        assert_eq!(problems(invalid, "request_id: short", Some("request_id")), [""; 0]);
-        assert_eq!(problems(StatusCode::NOT_FOUND, "secrets: no hub", None), ["secrets|no hub"]);
+        assert_eq!(problems(invalid, "env.A: bad: very", "env.A"), ["env.A|bad: very"]);
+        assert_eq!(problems(invalid, "too many", "nodes"), ["nodes|too many"]);
+        assert_eq!(problems(invalid, "request_id: short", "request_id"), [""; 0]);
+        assert_eq!(problems(StatusCode::NOT_FOUND, "secrets: no hub", ""), [""; 0]);
     }
 
     #[test]

@@ -3,12 +3,11 @@
 use schemars::JsonSchema;
 use serde::Serialize;
 use std::fmt::Write;
+use std::ops::{Deref, DerefMut};
 use yard_client::ClientError;
+use yard_common::diagnostic::{Diagnostic, ErrorKind, format_error_chain};
 use yard_present::json::to_value;
-use yard_present::problems::Problem;
 use yard_present::text::sanitize;
-use yard_sdk::error::format_error_chain;
-use yard_sdk::{Error, ErrorKind};
 
 /// Exit codes of commands. `yard run` and `yard wait` may also exit with the job's exit code.
 pub mod exit {
@@ -31,31 +30,33 @@ pub mod exit {
     pub const NO_STATUS: u8 = 125;
 }
 
-/// A failure of a command.
+/// A failure of a command. It dereferences to its [`Diagnostic`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Failure {
     /// The exit code.
     pub exit_code: u8,
-    /// The description of the problem; may have several lines.
-    pub message: String,
-    /// The suggested fix; empty if there is none.
-    pub fix: String,
-    /// The stable error code, such as `Y2003`.
-    pub error_code: Option<String>,
-    /// For an invalid job, each problem with its field.
-    pub problems: Vec<Problem>,
+    /// The description of the failure. Its `fix` includes the CLI's hint.
+    pub diagnostic: Diagnostic,
+}
+
+impl Deref for Failure {
+    type Target = Diagnostic;
+
+    fn deref(&self) -> &Diagnostic {
+        &self.diagnostic
+    }
+}
+
+impl DerefMut for Failure {
+    fn deref_mut(&mut self) -> &mut Diagnostic {
+        &mut self.diagnostic
+    }
 }
 
 impl Failure {
     /// A failure without a stable error code.
     pub fn new(exit_code: u8, message: impl Into<String>, fix: impl Into<String>) -> Failure {
-        Failure {
-            exit_code,
-            message: message.into(),
-            fix: fix.into(),
-            error_code: None,
-            problems: Vec::new(),
-        }
+        Failure { exit_code, diagnostic: Diagnostic::new(ErrorKind::Local, message, fix) }
     }
 
     /// A failure caused by an invalid command line.
@@ -64,36 +65,36 @@ impl Failure {
     }
 
     /// A failure of an operation on this machine. The message includes the error's chain of causes.
-    pub fn local(error: &dyn std::error::Error, fix: impl Into<String>) -> Failure {
+    pub fn local(error: &dyn std::error::Diagnostic, fix: impl Into<String>) -> Failure {
         Failure::new(exit::FAILED, format_error_chain(error), fix)
     }
 
     /// One line of JSON, for `YARD_ERROR_FORMAT=json`.
     pub fn to_json(&self) -> String {
-        let to_json_problem = |Problem { code, field, value, message, fix, .. }| JsonProblem {
-            code,
-            field,
-            value,
-            message,
-            fix,
+        let to_json_problem = |problem: Diagnostic| JsonProblem {
+            fix: problem.cli_fix(),
+            code: problem.code.unwrap_or_default(),
+            field: problem.field,
+            value: problem.value,
+            message: problem.message,
         };
-        let Failure { error_code: code, message, problems, .. } = self.clone();
+        let Diagnostic { code, message, fix, problems, .. } = self.diagnostic.clone();
         let problems = problems.into_iter().map(to_json_problem).collect();
-        let yard_error = JsonError { code, message, fix: self.fix.clone(), problems };
+        let yard_error = JsonError { code, message, fix, problems };
         format!("{}\n", to_value(ErrorLine { yard_error }))
     }
 
     /// Formats the failure for standard error.
     pub fn render(&self) -> String {
         let mut text = String::from("error");
-        if let Some(code) = &self.error_code {
+        if let Some(code) = &self.code {
             let _ = write!(text, "[{code}]");
         }
         let _ = write!(text, ": {}", sanitize(self.message.trim_end()));
         if !self.fix.is_empty() {
             let _ = write!(text, "\n  fix: {}", sanitize(&self.fix));
         }
-        if let Some(code) = &self.error_code {
+        if let Some(code) = &self.code {
             let _ = write!(text, "\n  more: yard explain {code}");
         }
         text.push('\n');
@@ -101,8 +102,8 @@ impl Failure {
     }
 }
 
-impl From<Error> for Failure {
-    fn from(error: Error) -> Failure {
+impl From<Diagnostic> for Failure {
+    fn from(error: Diagnostic) -> Failure {
         let exit_code = match error.kind {
             ErrorKind::Invalid => exit::USAGE,
             ErrorKind::NotFound => exit::NOT_FOUND,
@@ -114,19 +115,14 @@ impl From<Error> for Failure {
             | ErrorKind::Incomplete
             | ErrorKind::JobFailed => exit::FAILED,
         };
-        Failure {
-            exit_code,
-            message: error.message,
-            fix: error.fix,
-            error_code: error.code,
-            problems: error.problems,
-        }
+        let fix = error.cli_fix();
+        Failure { exit_code, diagnostic: Diagnostic { fix, cli_hint: String::new(), ..error } }
     }
 }
 
 impl From<ClientError> for Failure {
     fn from(error: ClientError) -> Failure {
-        Error::from(error).into()
+        Diagnostic::from(error).into()
     }
 }
 
@@ -169,14 +165,13 @@ struct JsonProblem {
 mod tests {
     use super::*;
     use yard_client::Refusal;
+    use yard_common::ErrorCode;
 
     #[test]
     fn rendered_failure_has_the_message_and_the_next_step() {
-        let refusal = Refusal {
-            status: yard_client::NOT_FOUND,
-            code: Some("Y2001".into()),
-            message: "there is no job 812".into(),
-        };
+        let diagnostic = Diagnostic::new(ErrorKind::NotFound, "there is no job 812", "");
+        let diagnostic = diagnostic.with_code(ErrorCode::NotFound).into();
+        let refusal = Refusal { status: yard_client::NOT_FOUND, diagnostic };
         let failure = Failure::from(ClientError::Refused(refusal));
         assert_eq!(failure.exit_code, 66, "the documented code for a missing object");
         assert_eq!(
@@ -189,9 +184,9 @@ mod tests {
         assert_eq!(
             failure.render(),
             "error: no coordinator is reachable: 10.0.0.1:7100: Connection refused\n  \
-             fix: is the coordinator running? Diagnose with `yard doctor`, or start a local \
-             cluster with `yard dev`; if the address changed, give it once: \
-             `yard --address HOST:PORT cluster status`\n"
+             fix: check that the coordinators are running, and try again; diagnose with `yard \
+             doctor`, or start a local cluster with `yard dev`; if the address changed, give it \
+             once: `yard --address HOST:PORT cluster status`\n"
         );
     }
 
@@ -199,9 +194,9 @@ mod tests {
     fn fix_for_a_disabled_user_depends_on_who_calls() {
         let fix_for = |status| {
             let code = Some("Y2015".into());
-            let message = "user ann is disabled".into();
-            let refusal = Refusal { status, code, message };
-            Failure::from(ClientError::Denied(refusal)).fix
+            let diagnostic = Diagnostic::new(ErrorKind::Denied, "user ann is disabled", "");
+            let refusal = Refusal { status, diagnostic: Diagnostic { code, ..diagnostic }.into() };
+            Failure::from(ClientError::Denied(refusal)).diagnostic.fix
         };
         // The disabled user calls.
         assert!(fix_for(yard_client::UNAUTHENTICATED).starts_with("log in again"));

@@ -83,7 +83,7 @@ impl Failure {
 
 impl From<yard_sdk::Error> for Failure {
     fn from(error: yard_sdk::Error) -> Failure {
-        Failure::error(error.message.trim_end()).hint(&error.fix)
+        Failure::error(error.message.trim_end()).hint(error.cli_fix())
     }
 }
 

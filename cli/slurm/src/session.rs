@@ -33,7 +33,7 @@ impl Session {
         let environment = Environment::from_process();
         let contexts = environment.config_directory().and_then(|path| Contexts::load(&path));
         let contexts = contexts.unwrap_or_default();
-        let has_credential = yard_sdk::credential::is_set();
+        let has_credential = yard_client::has_credential();
         let current = environment.context.or(contexts.current).filter(|_| !has_credential);
         let current_name = current.as_deref().unwrap_or(DEFAULT_CLUSTER_NAME);
         let other_context = clusters.filter(|name| !["all", current_name].contains(name));

@@ -52,7 +52,9 @@ async fn show(global: &GlobalArgs, args: &SnapshotShowArgs) -> Result<u8, Failur
     if let Some(offset) = report.first_damage_offset {
         let error = BackupError::Damaged { part: format!("the stored files, at byte {offset}") };
         let message = view::append_missing_data_list(&error.to_string(), &report);
-        return Err(Failure { message, fix: hint.into(), ..unusable_backup_failure(&error) });
+        let mut failure = unusable_backup_failure(&error);
+        (failure.message, failure.fix) = (message, hint.into());
+        return Err(failure);
     }
     if !report.is_intact() {
         let failure = view::incomplete_failure("the backup is incomplete", &report, hint);
@@ -74,6 +76,7 @@ pub(crate) fn unusable_backup_failure(error: &BackupError) -> Failure {
         }
         _ => "use another backup; nothing was changed",
     };
-    let failure = Failure::new(exit::FAILED, format_error_chain(error), hint);
-    Failure { error_code: error.code().map(|code| code.to_string()), ..failure }
+    let mut failure = Failure::new(exit::FAILED, format_error_chain(error), hint);
+    failure.code = error.code().map(|code| code.to_string());
+    failure
 }

@@ -157,7 +157,8 @@ async fn download_and_verify(
 
 /// The failure for an error in the middle of the backup stream.
 fn stream_failure(error: ClientError) -> Failure {
-    let failure = Failure::from(error);
-    let is_incomplete = failure.error_code == Some(ErrorCode::IncompleteBackup.to_string());
-    Failure { fix: if is_incomplete { INCOMPLETE_HINT } else { RETRY_HINT }.into(), ..failure }
+    let mut failure = Failure::from(error);
+    let is_incomplete = failure.error_code() == Some(ErrorCode::IncompleteBackup);
+    failure.fix = if is_incomplete { INCOMPLETE_HINT } else { RETRY_HINT }.into();
+    failure
 }

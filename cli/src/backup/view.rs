@@ -116,7 +116,7 @@ pub(crate) fn append_missing_data_list(sentence: &str, report: &Report) -> Strin
 /// The failure for an incomplete backup: `sentence`, followed by the list of missing data.
 pub(crate) fn incomplete_failure(sentence: &str, report: &Report, hint: &str) -> Failure {
     let failure = Failure::new(exit::FAILED, append_missing_data_list(sentence, report), hint);
-    Failure { error_code: Some(ErrorCode::IncompleteBackup.to_string()), ..failure }
+    Failure { diagnostic: failure.diagnostic.with_code(ErrorCode::IncompleteBackup), ..failure }
 }
 
 #[cfg(test)]

@@ -431,6 +431,6 @@ fn fatal_error_to_failure(error: &ServeError) -> Failure {
         _ => "",
     };
     let mut failure = Failure::new(exit_code, format_error_chain(error), fix);
-    failure.error_code = error.code().map(|code| code.to_string());
+    failure.code = error.code().map(|code| code.to_string());
     failure
 }

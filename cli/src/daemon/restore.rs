@@ -163,8 +163,12 @@ fn decrypt_sealing_keys(
     // Before 0.27.0, a passphrase protected only the keys.
     let hint = "--no-keys restores everything except the secret encryption keys";
     let passphrase =
-        read_passphrase(args.passphrase_file.as_deref(), "the passphrase of the backup")
-            .map_err(|failure| Failure { fix: format!("{}; {hint}", failure.fix), ..failure })?;
+        read_passphrase(args.passphrase_file.as_deref(), "the passphrase of the backup").map_err(
+            |mut failure| {
+                failure.fix = format!("{}; {hint}", failure.fix);
+                failure
+            },
+        )?;
     let keys = backup.decrypt_sealing_keys(&passphrase);
     keys.map_err(|error| Failure::new(exit::FAILED, format_error_chain(&error), hint))
 }

@@ -81,7 +81,8 @@ pub(crate) fn providers_for_portal(global: &GlobalArgs) -> Option<DevProviders> 
     let global = global.clone();
     let start = move |name: &'static str| {
         let global = global.clone();
-        let to_error = move |Failure { message, fix, .. }| {
+        let to_error = move |failure: Failure| {
+            let Error { message, fix, .. } = failure.diagnostic;
             Error::new(ErrorKind::Refused, format!("cannot start provider {name}: {message}"), fix)
         };
         async move { start_provider_for_pool(&global, name).await.map_err(to_error) }.boxed()

@@ -7,16 +7,12 @@
 //! - [`view`] has a module for each kind of object, which builds its rows and its text.
 //! - [`output`] renders those rows as a table, JSON, YAML or CSV. The private module `csv` escapes
 //!   cells that a spreadsheet would evaluate as formulas, and adds columns of plain numbers.
-//! - [`problems`] formats the problems of a job file.
 //! - [`text`] formats amounts, times and enums.
-//! - [`cli_phrases`] has the parts of messages that the portal replaces by its own text.
 #![forbid(unsafe_code)]
 #![cfg_attr(not(test), deny(clippy::unwrap_used))]
 
-pub mod cli_phrases;
 mod csv;
 pub mod json;
 pub mod output;
-pub mod problems;
 pub mod text;
 pub mod view;

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use tokio::task::JoinSet;
 use yard_client::{Client, ClientError};
+use yard_common::Diagnostic;
 use yard_present::view::access;
 use yard_proto::v1;
 use yard_runtime::download::DownloadProgress;
@@ -182,6 +183,7 @@ impl Cluster {
             };
             let message = format!("cannot choose a workspace: user {} {reason}", user.name);
             Error::new(kind, message, access::choose_workspace_hint(&user.grants))
+                .with_cli_hint(if user.grants.is_empty() { "" } else { "pass --workspace NAME" })
         })
     }
 
@@ -204,6 +206,11 @@ impl Cluster {
 
     pub(crate) fn emit_warning(&self, text: String) {
         self.emit_notice(Notice::Warning(text));
+    }
+
+    pub(crate) fn emit_retry_note(&self, message: &str, cli_hint: &str) {
+        let note = Diagnostic::advice(message, /* fix */ "").with_cli_hint(cli_hint);
+        self.emit_notice(Notice::RetryNote(note.into()));
     }
 
     pub(crate) fn emit_note(&self, text: String) {

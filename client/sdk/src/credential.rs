@@ -6,20 +6,12 @@ use crate::context::split_addresses;
 use crate::error::{Error, ErrorKind, format_error_chain};
 use std::ffi::OsString;
 use std::path::Path;
-use yard_client::Options;
+use yard_client::{CREDENTIAL_FILE_VARIABLE, CREDENTIAL_VARIABLE, Options};
 use yard_present::text;
 use yard_runtime::identity::{CertificateInfo, Credential};
 
-/// The environment variable that holds a credential.
-const CREDENTIAL_VARIABLE: &str = "YARD_CREDENTIAL";
-/// The environment variable that holds the path of a credential file.
-const FILE_VARIABLE: &str = "YARD_CREDENTIAL_FILE";
 /// The fix for a credential that has expired or expires soon.
 const EXPIRY_FIX: &str = "an admin creates a new one with `yard user credential NAME`";
-/// The fix if no coordinator is reachable with a credential.
-pub(crate) const UNREACHABLE_FIX: &str = "a credential has only the addresses of the coordinators \
-    at its creation; if they were replaced, set YARD_ADDR=HOST:PORT, or have an admin create a new \
-    one with `yard user credential NAME`; otherwise, check that they are running";
 /// The note about a credential's expiry appears at most this long before the expiry: 14 days.
 const EXPIRY_NOTE_PERIOD_MAX_MS: u64 = 14 * 24 * 3_600_000;
 
@@ -30,8 +22,10 @@ const EXPIRY_NOTE_PERIOD_MAX_MS: u64 = 14 * 24 * 3_600_000;
 /// # Errors
 /// If both variables are set, or the credential is empty, unreadable, damaged or expired.
 pub fn options(address: Option<&str>, on_wait: fn(&str)) -> Result<Option<Options>, Error> {
-    let Some(credential) =
-        load_credential(std::env::var_os(CREDENTIAL_VARIABLE), std::env::var_os(FILE_VARIABLE))?
+    let Some(credential) = load_credential(
+        std::env::var_os(CREDENTIAL_VARIABLE),
+        std::env::var_os(CREDENTIAL_FILE_VARIABLE),
+    )?
     else {
         return Ok(None);
     };
@@ -43,14 +37,6 @@ pub fn options(address: Option<&str>, on_wait: fn(&str)) -> Result<Option<Option
     }
     let addresses = address.map_or(credential.addresses, split_addresses);
     Ok(Some(Options { on_wait, ..Options::new(addresses, credential.identity) }))
-}
-
-/// Whether the environment has a credential.
-#[must_use]
-pub fn is_set() -> bool {
-    [CREDENTIAL_VARIABLE, FILE_VARIABLE]
-        .into_iter()
-        .any(|variable| std::env::var_os(variable).is_some())
 }
 
 /// A note about the upcoming expiry, if the credential is both in the last quarter of its lifetime
@@ -71,10 +57,10 @@ fn load_credential(
     let (variable, value) = match (text, file) {
         (None, None) => return Ok(None),
         (Some(text), None) => (CREDENTIAL_VARIABLE, text),
-        (None, Some(file)) => (FILE_VARIABLE, file),
+        (None, Some(file)) => (CREDENTIAL_FILE_VARIABLE, file),
         (Some(_), Some(_)) => {
             return Err(Error::invalid(
-                format!("both {CREDENTIAL_VARIABLE} and {FILE_VARIABLE} are set"),
+                format!("both {CREDENTIAL_VARIABLE} and {CREDENTIAL_FILE_VARIABLE} are set"),
                 "unset one",
             ));
         }
@@ -92,14 +78,15 @@ fn load_credential(
         // If the value has the prefix and is too long for a file name, it is a credential, not a
         // path. Do not try to open it: the error would print its private key.
         _ if has_credential_prefix && value.len() > usize::from(u8::MAX) => {
-            let message = format!("{FILE_VARIABLE} contains a credential instead of a path");
+            let message =
+                format!("{CREDENTIAL_FILE_VARIABLE} contains a credential instead of a path");
             return Err(Error::invalid(message, format!("set {CREDENTIAL_VARIABLE} instead")));
         }
         _ => Credential::load(Path::new(&value)),
     };
     credential.map(Some).map_err(|error| {
         let fix = format!(
-            "{CREDENTIAL_VARIABLE} takes the whole credential, and {FILE_VARIABLE} the path of \
+            "{CREDENTIAL_VARIABLE} takes the whole credential, and {CREDENTIAL_FILE_VARIABLE} the path of \
              its file"
         );
         Error::invalid(format!("cannot use {variable}: {}", format_error_chain(&error)), fix)

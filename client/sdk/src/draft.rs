@@ -17,14 +17,14 @@ use inherit::InheritedVariables;
 use std::borrow::Cow;
 use std::path::{Path, PathBuf};
 use yard_common::decode;
+use yard_common::diagnostic::{Diagnostic, render_problems};
 use yard_common::image::{FileImage, Reference};
 use yard_common::limits::JOB_FILE_BYTES_MAX;
 use yard_common::spec::gang::Nodes;
 use yard_common::spec::run::InheritEnv;
 use yard_common::spec::time::{Direction, NotBefore, Time, format_rfc3339};
 use yard_common::spec::tree::{Location, Origin};
-use yard_common::spec::{Draft, JobSpec, Problems, Warning};
-use yard_present::problems;
+use yard_common::spec::{Draft, JobSpec, Problems};
 use yard_proto::v1;
 
 mod advice;
@@ -174,10 +174,9 @@ pub fn read_with(
 
 /// Formats a warning. The text normally begins with the value's origin, such as a flag. The origin
 /// `--`, which the arguments after `--` have, is omitted because it would confuse the user.
-fn format_warning(warning: &Warning) -> String {
+fn format_warning(warning: &Diagnostic) -> String {
     if matches!(&warning.at.origin, Origin::Flag(flag) if &**flag == "--") {
-        let no_location = Location { line: 0, column: 0, origin: Origin::File };
-        Warning { at: no_location, ..warning.clone() }.to_string()
+        Diagnostic { at: Location::default(), ..warning.clone() }.to_string()
     } else {
         warning.to_string()
     }
@@ -580,18 +579,11 @@ fn invalid_job_error(parser_problems: &Problems, file: Option<&str>, text: Optio
     let omitted_count = parser_problems.omitted_count();
     let count = parser_problems.list().len() + omitted_count;
     let noun = if count == 1 { "problem" } else { "problems" };
-    let problems = problems::from_parser(parser_problems);
-    let list = problems::render(&problems, file, text);
-    let omitted_note = match omitted_count {
-        0 => String::new(),
-        _ => format!("\nand {omitted_count} more, not shown\n"),
-    };
-    let fix =
-        "correct the job and try again (nothing was submitted); `yard schema` lists all fields";
-    Error {
-        problems,
-        ..Error::invalid(format!("{count} {noun} in the job\n\n{list}{omitted_note}"), fix)
-    }
+    let problems = parser_problems.list().to_vec();
+    let list = render_problems(&problems, omitted_count, file, text);
+    let fix = "correct the job and try again (nothing was submitted)";
+    let error = Error::invalid(format!("{count} {noun} in the job\n\n{list}"), fix);
+    Error { problems, ..error.with_cli_hint("`yard schema` lists all fields") }
 }
 
 #[cfg(test)]

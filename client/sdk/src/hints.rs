@@ -8,6 +8,7 @@ use crate::cluster::Cluster;
 use crate::code::UploadRecord;
 use crate::draft::IN_MEMORY_CODE;
 use std::path::{Path, PathBuf};
+use yard_common::Diagnostic;
 use yard_common::spec::JobSpec;
 use yard_present::text::shell_quote;
 use yard_present::view;
@@ -27,13 +28,6 @@ const MISSING_FILE_PHRASES: [&str; 7] = [
 ];
 /// Files that list Python packages, in order of preference.
 const PACKAGE_LISTS: [&str; 3] = ["requirements.txt", "uv.lock", "pyproject.toml"];
-
-/// The cause of a failure, and what to do about it.
-#[derive(Debug, PartialEq, Eq)]
-struct Hint {
-    cause: String,
-    fix: String,
-}
 
 /// The information about a failed job from which hints are derived.
 struct FailedJob<'a> {
@@ -78,8 +72,8 @@ pub async fn add_failure_hint(
             missing_program: missing_program(failure),
             ..FailedJob::new(&spec, upload.as_ref(), &error_text)
         };
-        if let Some(Hint { cause, fix }) = failed_job.find_hint() {
-            failure.facts.push(cause);
+        if let Some(Diagnostic { message, fix, .. }) = failed_job.find_hint() {
+            failure.facts.push(message);
             failure.hint = fix;
         }
     }
@@ -129,8 +123,8 @@ pub fn edit_command(job_id: u64) -> String {
     format!("yard files put FILE {job_id}:scratch/code/")
 }
 
-fn some_hint(cause: impl Into<String>, fix: impl Into<String>) -> Option<Hint> {
-    Some(Hint { cause: cause.into(), fix: fix.into() })
+fn some_hint(cause: impl Into<String>, fix: impl Into<String>) -> Option<Diagnostic> {
+    Some(Diagnostic::advice(cause, fix))
 }
 
 impl<'a> FailedJob<'a> {
@@ -148,7 +142,7 @@ impl<'a> FailedJob<'a> {
         }
     }
 
-    fn find_hint(&self) -> Option<Hint> {
+    fn find_hint(&self) -> Option<Diagnostic> {
         if let Some(hint) = self.unshared_checkpoint_hint() {
             return Some(hint);
         }
@@ -164,7 +158,7 @@ impl<'a> FailedJob<'a> {
     /// The hint for a rank that cannot find a file of a managed checkpoint, probably because
     /// another node wrote the file. Examines all of `error_text`, and not only `error_lines`,
     /// because launchers print a long summary after a rank's error.
-    fn unshared_checkpoint_hint(&self) -> Option<Hint> {
+    fn unshared_checkpoint_hint(&self) -> Option<Diagnostic> {
         let checkpoint = self.spec.checkpoint.as_ref()?;
         let is_multi_node = self.spec.nodes.max() > 1 || self.spec.roles.len() > 1;
         let paths = checkpoint.path.iter().map(|path| path.as_str().trim_start_matches("./"));
@@ -180,19 +174,16 @@ impl<'a> FailedJob<'a> {
         let applies = is_multi_node
             && checkpoint.is_managed()
             && self.error_text.lines().any(reports_missing_file);
-        applies.then(|| Hint {
-            cause: format!(
+        applies.then(|| Diagnostic::advice(format!(
                 "a path in {place} is missing. Without checkpoint.dir, a node does not see what \
                  other nodes write there during the attempt"
             ),
-            fix: "create directories on every node; if ranks read each other's files, set \
-                  checkpoint.dir to storage that all nodes share"
-                .into(),
-        })
+"create directories on every node; if ranks read each other's files, set \
+                  checkpoint.dir to storage that all nodes share"))
     }
 
     /// The hint for a program that the node could not find when it started the job.
-    fn start_failure_hint(&self, program: &str) -> Option<Hint> {
+    fn start_failure_hint(&self, program: &str) -> Option<Diagnostic> {
         let name = last_word(program);
         if name.contains('=') {
             let fix = format!("set the variable with --env {}", shell_quote(name));
@@ -201,7 +192,7 @@ impl<'a> FailedJob<'a> {
         python_program_hint(name).or_else(|| self.not_uploaded_hint(program))
     }
 
-    fn missing_module_hint(&self, line: &str) -> Option<Hint> {
+    fn missing_module_hint(&self, line: &str) -> Option<Diagnostic> {
         let (_, rest) = line.split_once("No module named ")?;
         let module = rest.split([' ', ';']).next()?.trim_matches('\'');
         let module_path = module.replace('.', "/");
@@ -243,7 +234,7 @@ impl<'a> FailedJob<'a> {
         )
     }
 
-    fn not_found_message_hint(&self, line: &str) -> Option<Hint> {
+    fn not_found_message_hint(&self, line: &str) -> Option<Diagnostic> {
         let lowercase_line = line.to_lowercase();
         if !MISSING_FILE_PHRASES.iter().any(|phrase| lowercase_line.contains(phrase)) {
             return None;
@@ -253,7 +244,7 @@ impl<'a> FailedJob<'a> {
 
     /// The hint for a path that may have been excluded from the upload. `text` is an error line or
     /// a program name, and any of its words may be that path.
-    fn not_uploaded_hint(&self, text: &str) -> Option<Hint> {
+    fn not_uploaded_hint(&self, text: &str) -> Option<Diagnostic> {
         if !has_uploaded_code(self.spec) {
             return None;
         }
@@ -275,7 +266,7 @@ impl<'a> FailedJob<'a> {
     }
 
     /// The hint for a path that exists on this machine, but was excluded from the upload.
-    fn excluded_path_hint(&self, path: &Path) -> Option<Hint> {
+    fn excluded_path_hint(&self, path: &Path) -> Option<Diagnostic> {
         let upload = self.upload?;
         let workdir = self.spec.workdir.as_ref().map_or("", |workdir| workdir.as_str());
         [Path::new(workdir).join(path), path.to_path_buf()].into_iter().find_map(|path| {
@@ -309,7 +300,7 @@ fn path_in_code(path: &str) -> Option<PathBuf> {
     normalized.components().next().is_some().then_some(normalized)
 }
 
-fn interactive_input_hint(line: &str) -> Option<Hint> {
+fn interactive_input_hint(line: &str) -> Option<Diagnostic> {
     let waited_for_input =
         line.ends_with("BdbQuit") || line.starts_with("EOFError: EOF when reading a line");
     let cause = "the program waited for input at a breakpoint or prompt, and it has no terminal";
@@ -317,7 +308,7 @@ fn interactive_input_hint(line: &str) -> Option<Hint> {
 }
 
 /// The hint for a line in which a shell or `env` reports that `python` or `pip` was not found.
-fn python_not_found_hint(line: &str) -> Option<Hint> {
+fn python_not_found_hint(line: &str) -> Option<Diagnostic> {
     let endings = [": command not found", ": not found", ": No such file or directory"];
     let line_start = endings.iter().find_map(|ending| line.strip_suffix(ending))?;
     python_program_hint(last_word(line_start))
@@ -329,7 +320,7 @@ fn last_word(text: &str) -> &str {
 }
 
 /// The hint for a missing program named `python` or `pip`.
-fn python_program_hint(name: &str) -> Option<Hint> {
+fn python_program_hint(name: &str) -> Option<Diagnostic> {
     match name {
         "python" => some_hint("the node has no program named python", "write python3 instead"),
         "pip" => {

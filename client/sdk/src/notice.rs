@@ -3,6 +3,7 @@
 
 use std::fmt;
 use std::path::{Path, PathBuf};
+use yard_common::Diagnostic;
 use yard_present::text;
 use yard_runtime::download::DownloadReport;
 
@@ -19,6 +20,10 @@ pub enum Notice {
     Note(String),
     /// A likely mistake in a job that was accepted.
     Warning(String),
+    /// A note about a job that is submitted again, with the option that changes the behavior.
+    RetryNote(Box<Diagnostic>),
+    /// A coordinator's warning about a job that is submitted again.
+    RetryWarning(Box<Diagnostic>),
     /// An upload of code begins.
     Uploading {
         /// The total size of the files that the cluster does not have yet.
@@ -59,6 +64,8 @@ impl fmt::Display for Notice {
         match self {
             Notice::Note(text) => write!(f, "note: {text}"),
             Notice::Warning(text) => write!(f, "warning: {text}"),
+            Notice::RetryNote(note) => write!(f, "note: {}; {}", note.message, note.cli_fix()),
+            Notice::RetryWarning(warning) => write!(f, "warning: {warning}"),
             Notice::Uploading { bytes, root } => {
                 write!(f, "note: uploading {} from {}", text::bytes(*bytes), root.display())
             }

@@ -12,9 +12,9 @@ use crate::cluster::Cluster;
 use crate::code::{BUNDLE_MISSING_ERROR, CodeBundle};
 use crate::draft::{JobFields, change_fields};
 use crate::error::{Error, ErrorKind};
-use crate::feature_level;
 use crate::hints::edit_command;
 use crate::key_order;
+use crate::notice::Notice;
 use crate::select::{resolve, resolve_one};
 use bytes::Bytes;
 use serde_json::{Value, json};
@@ -25,7 +25,6 @@ use yard_client::new_request_id;
 use yard_common::id::TaskRange;
 use yard_common::limits::SPEC_ENTRIES_MAX;
 use yard_common::spec::JobSpec;
-use yard_present::cli_phrases::{RETRY_WHOLE_JOB, UPLOAD_CURRENT_CODE};
 use yard_present::view::state::has_ended;
 use yard_present::{text, view};
 use yard_proto::convert::request_id_to_bytes;
@@ -141,7 +140,8 @@ pub async fn retry_with_request_id(
     let replacement = code::replacement(cluster, &response, &specs[0], &tasks, options).await?;
     let new_bundle = replacement.as_ref().map(|replacement| &replacement.bundle);
     if new_bundle.is_none() && response.code.is_some() {
-        cluster.emit_note(format!("this runs the code of job {job_id}{UPLOAD_CURRENT_CODE}"));
+        let message = format!("this runs the code of job {job_id}");
+        cluster.emit_retry_note(&message, "--code DIR uploads current files");
     }
     if let Some(bundle) = new_bundle {
         trials::warn_of_other_code(cluster, &spec, response.code.as_ref(), &bundle.code);
@@ -354,7 +354,7 @@ async fn submit_retry(
     };
     crate::submit::report_prices(|notice| cluster.emit_notice(notice), &response);
     for warning in &response.warnings {
-        cluster.emit_warning(view::submission::format_warning(warning));
+        cluster.emit_notice(Notice::RetryWarning(Box::new(warning.into())));
     }
     let tasks_suffix = match tasks {
         [] => String::new(),
@@ -410,11 +410,15 @@ async fn require_failed_tasks(
     let has_no_failures =
         if job.is_array { tasks.is_empty() } else { job.state() == v1::JobState::Succeeded };
     if has_no_failures {
-        let fix = format!("{RETRY_WHOLE_JOB} yard retry {job_id}");
-        let message = format!("job {job_id} has no failed tasks");
-        return Err(Error::new(ErrorKind::Refused, message, fix));
+        return Err(no_failures_error(job_id, "has no failed tasks"));
     }
     Ok(tasks)
+}
+
+/// The error for a retry of only the failed work of a job, which `problem` rules out.
+fn no_failures_error(job_id: u64, problem: &str) -> Error {
+    Error::new(ErrorKind::Refused, format!("job {job_id} {problem}"), "run the whole job again")
+        .with_cli_hint(format!("omit --failed: yard retry {job_id}"))
 }
 
 /// The failed tasks among `selected_tasks`, or among all tasks if that list is empty. Unless the

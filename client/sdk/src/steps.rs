@@ -64,7 +64,7 @@ pub async fn connect(
     drop(connection);
     match forwarding_task.await {
         Ok(Err(exec_error)) => Err(exec_error),
-        Ok(Ok(())) | Err(_) => Err(error.into()),
+        Ok(Ok(())) | Err(_) => Err(step_error(&error)),
     }
 }
 
@@ -105,16 +105,15 @@ async fn forward_to_relay(mut exec: Exec, stream: DuplexStream) -> Result<(), Er
     }
 }
 
-impl From<StepError> for Error {
-    fn from(error: StepError) -> Error {
-        let kind = match error {
-            StepError::Connect(_) | StepError::Disconnected => ErrorKind::Unreachable,
-            StepError::Output(_) | StepError::Signals(_) => ErrorKind::Local,
-            StepError::Refused(_)
-            | StepError::Busy
-            | StepError::Prepare { .. }
-            | StepError::Canceled => ErrorKind::Refused,
-        };
-        Error::new(kind, error.to_string(), "")
-    }
+/// Converts the error of a connection to a job.
+pub fn step_error(error: &StepError) -> Error {
+    let kind = match error {
+        StepError::Connect(_) | StepError::Disconnected => ErrorKind::Unreachable,
+        StepError::Output(_) | StepError::Signals(_) => ErrorKind::Local,
+        StepError::Refused(_)
+        | StepError::Busy
+        | StepError::Prepare { .. }
+        | StepError::Canceled => ErrorKind::Refused,
+    };
+    Error::new(kind, error.to_string(), "")
 }

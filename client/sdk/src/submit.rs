@@ -12,6 +12,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Component, Path, PathBuf};
 use std::sync::Arc;
 use yard_client::new_request_id;
+use yard_common::Diagnostic;
 use yard_common::spec::storage::Output;
 use yard_common::spec::{JobSpec, closest_match};
 use yard_present::view;
@@ -253,7 +254,7 @@ pub fn report_warnings(
     let all_warnings = local_warnings
         .cloned()
         .chain(crate::checkpoint_advice::warnings(prepared, bundle))
-        .chain(coordinator_warnings.iter().map(view::submission::format_warning));
+        .chain(coordinator_warnings.iter().map(|warning| Diagnostic::from(warning).to_string()));
     let warnings: Vec<String> = all_warnings.collect();
     let count = warnings.len();
     warnings.into_iter().map(Notice::Warning).for_each(notify);

@@ -9,7 +9,7 @@ use super::directive::{self, ScriptLine};
 use super::each;
 use super::job::JobFields;
 use super::json::{parse_json, parse_lenient_json, skip_leading_comments};
-use super::problem::{Issue, Problem, Problems, Warning, escaped_excerpt};
+use super::problem::{Issue, Problems, escaped_excerpt};
 use super::rows::{self, Rows};
 use super::run::Command;
 use super::text::Name;
@@ -18,8 +18,8 @@ use super::tree::{
 };
 use super::walk::{JsonDetail, SpecValue, Walk, expand_short_form};
 use super::{JobSpec, lints, print, syntax};
-use crate::ErrorCode;
 use crate::limits::{JOB_FILE_DEPTH_MAX, SPEC_BYTES_MAX};
+use crate::{Diagnostic, ErrorCode};
 
 /// An unvalidated job that is being assembled from a file and flags.
 #[derive(Clone, Debug)]
@@ -27,7 +27,7 @@ pub struct Draft {
     root: Node,
     problems: Problems,
     /// Warnings about the directives of a script.
-    directive_warnings: Vec<Warning>,
+    directive_warnings: Vec<Diagnostic>,
     /// Notes on how ambiguous content of the parameter file (`array.each`) was interpreted.
     notes: Vec<String>,
     /// Whether the last of `notes` is the one for a parameter file with a single column. That note
@@ -137,14 +137,9 @@ impl Draft {
                 }
                 ScriptLine::Invalid(issue) => issue,
                 ScriptLine::SuspectedDirective(fix) => {
-                    let field = String::new();
-                    let message = "this line is a comment, and sets nothing";
-                    draft.directive_warnings.push(Warning {
-                        at,
-                        field,
-                        message: message.into(),
-                        fix,
-                    });
+                    let advice =
+                        Diagnostic::advice("this line is a comment, and sets nothing", fix);
+                    draft.directive_warnings.push(Diagnostic { at, ..advice });
                     continue;
                 }
                 ScriptLine::Foreign(prefix) => {
@@ -167,7 +162,7 @@ impl Draft {
             let alternative =
                 if prefix == "#SBATCH" { ", or use sbatch: see `yard slurm install`" } else { "" };
             let fix = format!("write #YARD key=value lines{alternative}");
-            draft.directive_warnings.push(Warning { at, field: String::new(), message, fix });
+            draft.directive_warnings.push(Diagnostic { at, ..Diagnostic::advice(message, fix) });
         }
         draft
     }
@@ -175,14 +170,14 @@ impl Draft {
     /// Warnings about valid input that is probably a mistake, in line order. Call this only for a
     /// valid job.
     #[must_use]
-    pub fn warnings(&self) -> Vec<Warning> {
+    pub fn warnings(&self) -> Vec<Diagnostic> {
         self.warnings_with(&|_script_path| None)
     }
 
     /// Like [`Draft::warnings`], and also checks the shell scripts that the job's commands run.
     /// `read_script` returns the text of a script, given its path in the command.
     #[must_use]
-    pub fn warnings_with(&self, read_script: &dyn Fn(&str) -> Option<String>) -> Vec<Warning> {
+    pub fn warnings_with(&self, read_script: &dyn Fn(&str) -> Option<String>) -> Vec<Diagnostic> {
         self.findings(read_script, /* refuses */ false).unwrap_or_default()
     }
 
@@ -194,7 +189,7 @@ impl Draft {
     pub fn lint(
         &self,
         read_script: &dyn Fn(&str) -> Option<String>,
-    ) -> Result<Vec<Warning>, Problems> {
+    ) -> Result<Vec<Diagnostic>, Problems> {
         self.findings(read_script, /* refuses */ true)
     }
 
@@ -202,7 +197,7 @@ impl Draft {
         &self,
         read_script: &dyn Fn(&str) -> Option<String>,
         refuses: bool,
-    ) -> Result<Vec<Warning>, Problems> {
+    ) -> Result<Vec<Diagnostic>, Problems> {
         let mut walk = Walk::new(Problems::default());
         (walk.is_stored_job, walk.is_canonical) = (self.is_stored, self.is_canonical);
         let Some(job) = JobFields::read_record(&self.root, &mut walk) else {
@@ -513,7 +508,7 @@ fn split_array_short_form(text: &str) -> (Option<&str>, Option<&str>) {
     (Some(indices).filter(|indices| !indices.is_empty()), max_running)
 }
 
-fn too_large_problem(spec: &JobSpec, size_bytes: usize) -> Problem {
+fn too_large_problem(spec: &JobSpec, size_bytes: usize) -> Diagnostic {
     let mut message =
         format!("the job takes {size_bytes} bytes, and the limit is {SPEC_BYTES_MAX}");
     let rows_bytes = spec.array.as_ref().and_then(|array| array.each.as_ref()).map(|each| {
@@ -522,10 +517,12 @@ fn too_large_problem(spec: &JobSpec, size_bytes: usize) -> Problem {
         bytes
     });
     let is_mostly_rows = rows_bytes.is_some_and(|bytes| bytes > size_bytes / 2);
-    let fix =
-        if is_mostly_rows { each::ROWS_TOO_LARGE_FIX } else { "move the data into separate files" };
-    let field = if is_mostly_rows { "array.each" } else { "" };
-    let issue = Issue::new(ErrorCode::FileTooLarge, message, fix);
+    let code = ErrorCode::FileTooLarge;
+    let (field, issue) = if is_mostly_rows {
+        ("array.each", each::rows_too_large_issue(code, message))
+    } else {
+        ("", Issue::new(code, message, "move the data into separate files"))
+    };
     issue_to_problem(issue, Location::WHOLE_FILE, field.into(), String::new())
 }
 

@@ -257,7 +257,7 @@ impl SpecValue for Each {
         if items.len() > ARRAY_EACH_ROWS_MAX {
             let message =
                 format!("{} rows, at most {ARRAY_EACH_ROWS_MAX} are allowed", items.len());
-            walk.reject(node, Issue::new(ErrorCode::OutOfRange, message, ROWS_TOO_LARGE_FIX));
+            walk.reject(node, rows_too_large_issue(ErrorCode::OutOfRange, message));
             return None;
         }
         let mut reported_problems = BTreeSet::new();
@@ -278,7 +278,8 @@ impl SpecValue for Each {
             let row_problems = std::mem::replace(&mut walk.problems, earlier_problems);
             for problem in row_problems.list() {
                 let column = problem.field.split_once("].").map(|(_, column)| column.to_string());
-                if reported_problems.insert((problem.code, problem.message.clone(), column)) {
+                if reported_problems.insert((problem.code.clone(), problem.message.clone(), column))
+                {
                     walk.problems.push(problem.clone());
                 }
             }
@@ -300,7 +301,10 @@ impl SpecValue for Each {
     }
 }
 
-/// The fix for rows that are too many or too large.
-pub(crate) const ROWS_TOO_LARGE_FIX: &str = "up to 20,000 rows can be uploaded as files with \
-    --rows-per-task N; for more, put them into a file that every node can read, use array: 0-N, \
-    and let each task pick its lines by YARD_TASK_INDEX";
+/// The issue of rows that are too many or too large.
+pub(crate) fn rows_too_large_issue(code: ErrorCode, message: String) -> Issue {
+    let fix = "put the rows into a file that every node can read, use array: 0-N, and let each \
+               task pick its lines by YARD_TASK_INDEX";
+    let cli_hint = "or upload up to 20,000 rows as files with --rows-per-task N";
+    Issue { cli_hint, ..Issue::new(code, message, fix) }
+}

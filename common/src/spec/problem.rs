@@ -3,65 +3,15 @@
 //! All problems of a file are reported together, in line order. Beyond a limit, they are only
 //! counted.
 
-use super::tree::{Location, Origin};
-use crate::ErrorCode;
+use super::tree::Origin;
 use crate::limits::JOB_FILE_PROBLEMS_MAX;
+use crate::{Diagnostic, ErrorCode};
 use std::fmt;
 
 /// The length to which [`escaped_excerpt`] truncates a text, in characters.
 const EXCERPT_CHARS_MAX: usize = 60;
 
-/// An error in a job file.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Problem {
-    /// The error code. Its page in `docs/errors` explains the cause and the fix.
-    pub code: ErrorCode,
-    /// Where the value was given: in the job file, in a script's `#YARD` directive, in a flag, or
-    /// in a parameter file.
-    pub at: Location,
-    /// The field, such as `resources.gpus` or `roles[1].command`. Empty if the problem concerns the
-    /// whole file.
-    pub field: String,
-    /// The value, shortened, with control characters escaped; empty when there is none.
-    pub value: String,
-    /// The error message, in lower case and without a final period.
-    pub message: String,
-    /// The valid value or field name that is most similar to the invalid one, for "did you mean".
-    pub nearest: Option<String>,
-    /// An instruction that fixes the problem.
-    pub fix: String,
-}
-
-/// A warning about a value that is valid but probably unintended.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Warning {
-    /// The location of the value.
-    pub at: Location,
-    /// The field. Empty if the warning concerns the whole file.
-    pub field: String,
-    /// The effect of the value as written, in lower case and without a final period.
-    pub message: String,
-    /// An instruction to follow if that effect is unintended.
-    pub fix: String,
-}
-
-impl fmt::Display for Warning {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match &self.at.origin {
-            Origin::File | Origin::Directive if self.at.line > 0 => {
-                write!(f, "line {}: ", self.at.line)?;
-            }
-            Origin::File | Origin::Directive => {}
-            Origin::Flag(_) | Origin::Rows(_) => write!(f, "{}: ", self.at)?,
-        }
-        if !self.field.is_empty() {
-            write!(f, "{}: ", self.field)?;
-        }
-        write!(f, "{}\n  fix: {}", self.message, self.fix)
-    }
-}
-
-/// A [`Problem`] without its location, field and value. The parser of a single value returns this
+/// A [`Diagnostic`] without its location, field and value. The parser of a single value returns this
 /// type, because it does not know that context.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Issue {
@@ -69,6 +19,7 @@ pub(crate) struct Issue {
     pub(crate) message: String,
     pub(crate) suggestion: Option<String>,
     pub(crate) fix: String,
+    pub(crate) cli_hint: &'static str,
 }
 
 impl Issue {
@@ -77,7 +28,7 @@ impl Issue {
         message: impl Into<String>,
         fix: impl Into<String>,
     ) -> Issue {
-        Issue { code, message: message.into(), suggestion: None, fix: fix.into() }
+        Issue { code, message: message.into(), suggestion: None, fix: fix.into(), cli_hint: "" }
     }
 
     pub(crate) fn with_suggestion(mut self, nearest: Option<String>) -> Issue {
@@ -91,7 +42,7 @@ impl Issue {
 pub struct Problems {
     /// The file name, escaped for display.
     file: Option<String>,
-    list: Vec<Problem>,
+    list: Vec<Diagnostic>,
     /// The number of problems that did not fit in `list`.
     omitted_count: usize,
 }
@@ -99,7 +50,7 @@ pub struct Problems {
 impl Problems {
     /// The problems that are reported in full: at most [`JOB_FILE_PROBLEMS_MAX`].
     #[must_use]
-    pub fn list(&self) -> &[Problem] {
+    pub fn list(&self) -> &[Diagnostic] {
         &self.list
     }
 
@@ -115,7 +66,7 @@ impl Problems {
         self.list.is_empty()
     }
 
-    pub(crate) fn push(&mut self, problem: Problem) {
+    pub(crate) fn push(&mut self, problem: Diagnostic) {
         if self.is_full() {
             self.increment_omitted_count();
         } else {
@@ -141,24 +92,6 @@ impl Problems {
     }
 }
 
-impl fmt::Display for Problem {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}", self.at)?;
-        if !self.field.is_empty() {
-            write!(f, "  {}", self.field)?;
-        }
-        if !self.value.is_empty() {
-            write!(f, " = {}", self.value)?;
-        }
-        writeln!(f, "  [{}]", self.code)?;
-        writeln!(f, "    {}", self.message)?;
-        if let Some(nearest) = &self.nearest {
-            writeln!(f, "    did you mean {nearest}?")?;
-        }
-        write!(f, "    fix: {}", self.fix)
-    }
-}
-
 impl fmt::Display for Problems {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let count = self.list.len() + self.omitted_count;
@@ -170,12 +103,24 @@ impl fmt::Display for Problems {
         writeln!(f)?;
         for problem in &self.list {
             writeln!(f)?;
-            match (&self.file, &problem.at.origin) {
-                (Some(file), Origin::File | Origin::Directive) if problem.at.line > 0 => {
-                    writeln!(f, "{file}:{problem}")?;
-                }
-                _ => writeln!(f, "{problem}")?,
+            if let (Some(file), Origin::File | Origin::Directive, 1..) =
+                (&self.file, &problem.at.origin, problem.at.line)
+            {
+                write!(f, "{file}:")?;
             }
+            write!(f, "{}", problem.at)?;
+            if !problem.field.is_empty() {
+                write!(f, "  {}", problem.field)?;
+            }
+            if !problem.value.is_empty() {
+                write!(f, " = {}", problem.value)?;
+            }
+            writeln!(f, "  [{}]", problem.code.as_deref().unwrap_or_default())?;
+            writeln!(f, "    {}", problem.message)?;
+            if let Some(nearest) = &problem.nearest {
+                writeln!(f, "    did you mean {nearest}?")?;
+            }
+            writeln!(f, "    fix: {}", problem.cli_fix())?;
         }
         if self.omitted_count > 0 {
             writeln!(f, "\nand {} more, not shown", self.omitted_count)?;
@@ -207,16 +152,15 @@ pub fn escaped_excerpt(text: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::spec::tree::Location;
 
-    fn unknown_field_problem(line: u32, field: &str) -> Problem {
-        Problem {
-            code: ErrorCode::UnknownField,
+    fn unknown_field_problem(line: u32, field: &str) -> Diagnostic {
+        Diagnostic {
             at: Location { line, column: 1, origin: Origin::File },
             field: field.into(),
-            value: String::new(),
-            message: "there is no such field".into(),
             nearest: Some("nodes".into()),
-            fix: "write nodes".into(),
+            ..Diagnostic::invalid("there is no such field", "write nodes")
+                .with_code(ErrorCode::UnknownField)
         }
     }
 

@@ -3,12 +3,12 @@
 
 use super::json::{parse_lenient_json, skip_leading_comments};
 use super::parameter::ParamValue;
-use super::problem::{Issue, Problem, Problems, escaped_excerpt};
+use super::problem::{Issue, Problems, escaped_excerpt};
 use super::syntax::strip_code_fence;
 use super::table;
 use super::tree::{Key, Location, Node, Origin, Style, Value, decode_text, issue_to_problem};
-use crate::ErrorCode;
 use crate::limits::ARRAY_EACH_ROWS_MAX;
+use crate::{Diagnostic, ErrorCode};
 use std::sync::Arc;
 
 /// Reads as many rows as possible from the parameter file named `file`. Adds each error to
@@ -36,7 +36,7 @@ pub(crate) fn read_rows(bytes: &[u8], file: &str, problems: &mut Problems) -> Ro
     }
     for file_problem in file_problems.list() {
         let Location { line, column, .. } = file_problem.at;
-        problems.push(Problem { at: rows.location(line, column), ..file_problem.clone() });
+        problems.push(Diagnostic { at: rows.location(line, column), ..file_problem.clone() });
     }
     let omitted_count = file_problems.omitted_count();
     (0..omitted_count).for_each(|_| problems.increment_omitted_count());
@@ -72,7 +72,7 @@ fn string_type_note(row: &Node) -> Option<String> {
 
 /// A syntax error at a position in the parameter file; line 0 means the whole file. [`read_rows`]
 /// fills in the file name.
-pub(super) fn syntax_problem(line: u32, column: u32, message: &str, fix: &str) -> Problem {
+pub(super) fn syntax_problem(line: u32, column: u32, message: &str, fix: &str) -> Diagnostic {
     let at = Location { line, column, origin: Origin::File };
     let no_field = String::new();
     let no_value = String::new();
@@ -135,7 +135,7 @@ impl Rows {
                     line: line_problem.at.line + line_offset,
                     ..line_problem.at.clone()
                 };
-                problems.push(Problem { at, ..line_problem.clone() });
+                problems.push(Diagnostic { at, ..line_problem.clone() });
             }
             if let Some(node) = node {
                 let row = self.with_file_locations(node, line_offset);

@@ -4,9 +4,9 @@
 //! The heuristics here scan the text line by line for common mistakes. If they find none, the user
 //! gets a generic message.
 
-use super::problem::{Issue, Problem};
+use super::problem::Issue;
 use super::tree::{Location, Node, Origin, Style, Value, issue_to_problem};
-use crate::ErrorCode;
+use crate::{Diagnostic, ErrorCode};
 use std::borrow::Cow;
 
 /// The maximum length of user text that is quoted in a fix.
@@ -83,7 +83,7 @@ pub(super) fn diagnose(
 
 /// Explains why a file is not a job if its YAML tree, `root`, is one unquoted scalar instead of a
 /// mapping. Returns `None` if `root` is null or is not an unquoted scalar.
-pub(super) fn scalar_root_problem(root: &Node, text: &str) -> Option<Problem> {
+pub(super) fn scalar_root_problem(root: &Node, text: &str) -> Option<Diagnostic> {
     let Value::Scalar(root_text, Style::Plain) = &root.value else { return None };
     if root.is_null() {
         return None;

@@ -5,11 +5,11 @@
 //! recursion. Anchors, aliases, tags, merge keys and a second YAML document are rejected, because
 //! they would hide the meaning of a file from a person who reads it.
 
-use super::problem::{Issue, Problem, Problems, escaped_excerpt};
+use super::problem::{Issue, Problems, escaped_excerpt};
 use super::syntax;
-use crate::ErrorCode;
 use crate::decode::TextDecodeError;
 use crate::limits::{JOB_FILE_BYTES_MAX, JOB_FILE_DEPTH_MAX, JOB_FILE_SYNTAX_NODES_MAX};
+use crate::{Diagnostic, ErrorCode};
 use saphyr_parser::{Event, Parser, ScalarStyle, Span};
 use std::borrow::Cow;
 use std::collections::BTreeSet;
@@ -20,9 +20,10 @@ use std::sync::Arc;
 const JOB_SUBJECT: &str = "job";
 
 /// Where a value came from.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Origin {
     /// The job file.
+    #[default]
     File,
     /// A `#YARD` line of a script.
     Directive,
@@ -32,8 +33,8 @@ pub enum Origin {
     Rows(Arc<str>),
 }
 
-/// A source location.
-#[derive(Clone, Debug, PartialEq, Eq)]
+/// A source location. The default is the job file as a whole.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Location {
     /// The line, counted from 1, or 0 if the location is not a line of a file.
     pub line: u32,
@@ -46,6 +47,15 @@ pub struct Location {
 impl Location {
     /// The location of the job file as a whole.
     pub(crate) const WHOLE_FILE: Location = Location { line: 0, column: 0, origin: Origin::File };
+
+    /// The line in the job file, from 1; 0 if the location is in another input, or has no line.
+    #[must_use]
+    pub fn job_file_line(&self) -> usize {
+        match self.origin {
+            Origin::File | Origin::Directive => self.line as usize,
+            Origin::Flag(_) | Origin::Rows(_) => 0,
+        }
+    }
 
     /// The key that sorts locations by input, line and column.
     pub(crate) fn sort_key(&self) -> (Origin, u32, u32) {
@@ -280,16 +290,17 @@ pub(crate) fn decode_text<'a>(bytes: &'a [u8], problems: &mut Problems) -> Optio
     Some(text)
 }
 
-/// Turns an [`Issue`], which describes a mistake without its context, into a [`Problem`] by adding
+/// Turns an [`Issue`], which describes a mistake without its context, into a [`Diagnostic`] by adding
 /// the location, field and value.
 pub(crate) fn issue_to_problem(
     issue: Issue,
     location: Location,
     field: String,
     value: String,
-) -> Problem {
-    let Issue { code, message, suggestion: nearest, fix } = issue;
-    Problem { code, at: location, field, value, message, nearest, fix }
+) -> Diagnostic {
+    let Issue { code, message, suggestion: nearest, fix, cli_hint } = issue;
+    let problem = Diagnostic::invalid(message, fix).with_code(code).with_cli_hint(cli_hint);
+    Diagnostic { at: location, field, value, nearest, ..problem }
 }
 
 /// A list or mapping that is still being parsed.
@@ -548,7 +559,7 @@ pub(crate) fn duplicate_key_problem(
     location: Location,
     field: String,
     second_value: &Node,
-) -> Problem {
+) -> Diagnostic {
     let issue = Issue::new(ErrorCode::DuplicateKey, "duplicate key", "keep one of the two");
     issue_to_problem(issue, location, field, second_value.short_description())
 }
@@ -604,7 +615,7 @@ mod tests {
         ] {
             let (node, problems) = parse(&text);
             assert!(node.is_none());
-            assert_eq!(problems.list().last().unwrap().code, ErrorCode::FileTooLarge);
+            assert_eq!(problems.list().last().unwrap().error_code(), Some(ErrorCode::FileTooLarge));
         }
     }
 

@@ -7,18 +7,18 @@
 //! default, so that the rest of the file can be checked; the file is rejected in any case.
 //!
 //! A parser returns an [`Issue`], which becomes a *problem* once the walk has added the field and
-//! its location. A value that is valid but probably unintended causes a [`Warning`], whether it
+//! its location. A value that is valid but probably unintended causes a warning, whether it
 //! comes from a file, a script or a flag.
 
 use super::json::Json;
 use super::json_schema::Schema;
 use super::nearest::closest_match;
-use super::problem::{Issue, Problems, Warning, escaped_excerpt};
+use super::problem::{Issue, Problems, escaped_excerpt};
 use super::scalar::{UNLIMITED_KEYWORDS, check_decimal, check_unambiguous};
 use super::tree::{Key, Location, Node, Style, Value, issue_to_problem};
 use super::typography::normalize_typography;
-use crate::ErrorCode;
 use crate::limits::SPEC_ENTRIES_MAX;
+use crate::{Diagnostic, ErrorCode};
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 
@@ -186,7 +186,7 @@ enum PathSegment {
 /// warnings found so far.
 pub(crate) struct Walk {
     pub(crate) problems: Problems,
-    pub(crate) warnings: Vec<Warning>,
+    pub(crate) warnings: Vec<Diagnostic>,
     /// The checks that have failed, by the index of their warning.
     pub(crate) failed_checks: std::collections::BTreeMap<usize, super::checks::Check>,
     /// Whether the job was already accepted and stored. Validation rules that were added since then
@@ -261,9 +261,8 @@ impl Walk {
         fix: impl Into<String>,
     ) {
         let field = self.field_path();
-        let message = message.into();
-        let fix = fix.into();
-        self.warnings.push(Warning { at: location.clone(), field, message, fix });
+        let advice = Diagnostic::advice(message, fix);
+        self.warnings.push(Diagnostic { at: location.clone(), field, ..advice });
     }
 
     /// Adds a warning that refuses a new job, unless that skips `check`.
@@ -469,7 +468,7 @@ impl<'n> MapView<'n> {
             (None, _) if self.known_keys.len() <= LISTED_KEYS_MAX => {
                 format!("remove it; valid fields are {}", self.known_keys.join(", "))
             }
-            (None, _) => "remove it; `yard schema` lists all fields".into(),
+            (None, _) => "remove it; the job file schema lists all fields".into(),
         };
         Issue::new(ErrorCode::UnknownField, "there is no such field", fix)
             .with_suggestion(suggestion.map(str::to_string))

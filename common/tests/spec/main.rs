@@ -16,10 +16,11 @@ mod search; // The job field `search`.
 mod tables; // The formats of parameter files.
 
 use std::path::{Path, PathBuf};
+use yard_common::Diagnostic;
 use yard_common::ErrorCode;
 use yard_common::gpu::GpuQuantity;
 use yard_common::limits::SPEC_BYTES_MAX;
-use yard_common::spec::{Draft, JobFields, JobSpec, Problem, schema};
+use yard_common::spec::{Draft, JobFields, JobSpec, schema};
 
 fn fixture_directory() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/spec")
@@ -31,7 +32,7 @@ fn parse_valid(text: &str) -> JobSpec {
 }
 
 /// Returns the problems of a job file that must be invalid.
-fn parse_invalid(text: &str) -> Vec<Problem> {
+fn parse_invalid(text: &str) -> Vec<Diagnostic> {
     match JobSpec::from_yaml(text) {
         Ok(_) => panic!("unexpectedly valid: {text}"),
         Err(problems) => problems.list().to_vec(),
@@ -263,7 +264,7 @@ fn job_that_is_too_large_to_store_is_rejected() {
         draft.set(name, &"x".repeat(SPEC_BYTES_MAX / 2), "--env");
     }
     let problems = draft.validate().unwrap_err();
-    assert_eq!(problems.list()[0].code, ErrorCode::FileTooLarge);
+    assert_eq!(problems.list()[0].error_code(), Some(ErrorCode::FileTooLarge));
     draft.set("env.B", "[1]", "--env");
     assert_eq!(draft.validate().unwrap().env.len(), 2);
 }

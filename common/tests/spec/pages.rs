@@ -18,7 +18,9 @@ fn error_codes(example: &str) -> Vec<ErrorCode> {
     let text = if has_command { example.to_string() } else { format!("command: a\n{example}") };
     match Draft::read(text.as_bytes(), None).validate() {
         Ok(_) => Vec::new(),
-        Err(problems) => problems.list().iter().map(|problem| problem.code).collect(),
+        Err(problems) => {
+            problems.list().iter().filter_map(|problem| problem.error_code()).collect()
+        }
     }
 }
 

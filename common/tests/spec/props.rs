@@ -202,7 +202,7 @@ proptest! {
         };
         if let Err(problems) = JobSpec::from_yaml(&text) {
             let unknown_fields =
-                problems.list().iter().filter(|problem| problem.code == ErrorCode::UnknownField);
+                problems.list().iter().filter(|problem| problem.error_code() == Some(ErrorCode::UnknownField));
             for nearest in unknown_fields.filter_map(|problem| problem.nearest.as_deref()) {
                 let last_key = nearest.rsplit('.').next().unwrap();
                 prop_assert!(defaults_file_text().contains(&format!("{last_key}:")), "{nearest}");

@@ -155,11 +155,13 @@ const MISTAKES: &[(&str, ErrorCode, &str)] = &[
 fn each_mistake_causes_one_problem_in_its_field() {
     for (text, code, field) in MISTAKES {
         let problems = parse_invalid(text);
-        let codes_and_fields: Vec<_> =
-            problems.iter().map(|problem| (problem.code, problem.field.as_str())).collect();
+        let codes_and_fields: Vec<_> = problems
+            .iter()
+            .map(|problem| (problem.error_code().unwrap(), problem.field.as_str()))
+            .collect();
         // For a file that is nested too deeply, only the code is checked, and not the field.
         if *code == FileTooLarge {
-            assert_eq!(problems[0].code, FileTooLarge, "{text}");
+            assert_eq!(problems[0].error_code(), Some(FileTooLarge), "{text}");
         } else {
             assert_eq!(codes_and_fields, [(*code, *field)], "{text}\n{problems:#?}");
         }

@@ -64,5 +64,5 @@ fn commands_read_times_in_the_local_zone_and_name_flags_in_range_errors() {
     let result = cluster.yard(&["queue", "set", "default", "--time-limit-default=2h"]).run();
     result.assert_stderr_has(&["--time-limit-default", "2h", "1h"]);
     let result = cluster.yard(&["submit", "job.yaml", "--time-limit=2h"]).run();
-    result.assert_stderr_has(&["(--time-limit): 2h exceeds the queue's maximum of 1h"]);
+    result.assert_stderr_has(&["time_limit: 2h exceeds the queue's maximum of 1h", "--time-limit"]);
 }

@@ -2,6 +2,7 @@
 
 use crate::ToProto;
 use tonic::Code;
+use yard_common::Diagnostic;
 use yard_core::command::Rejection;
 use yard_proto::convert::error::ErrorStatus;
 
@@ -27,48 +28,50 @@ fn grpc_code(rejection: &Rejection) -> Code {
     }
 }
 
-/// The fields that users set with a flag, each with the name that messages show. The rejection
-/// itself keeps the internal field name: coordinators hash that name for the consistency check, so
-/// it must be the same in every version.
+/// The fields that users set with a flag, each with the name that messages show. The flag has that
+/// name, with hyphens. The rejection itself keeps the internal field name: coordinators hash that
+/// name for the consistency check, so it must be the same in every version.
 const DISPLAYED_FIELD_NAMES: [(&str, &str); 21] = [
-    ("aging_ms", "--aging"),
-    ("backfill_depth", "--backfill-depth"),
-    ("boot_timeout_ms", "--boot-timeout"),
-    ("fence_ms", "--fence"),
-    ("for_ms", "--for"),
-    ("half_life_ms", "--half-life"),
-    ("idle_gpu_below_percent", "--idle-gpu-below"),
-    ("idle_gpu_stop_ms", "--idle-gpu-stop"),
-    ("idle_gpu_warn", "--idle-gpu-warn"),
-    ("idle_gpu_warn_ms", "--idle-gpu-warn"),
-    ("idle_ms", "--idle"),
-    ("job_priority_max", "--job-priority-max"),
-    ("keep_ms_max", "--keep-at-most"),
-    ("lease_ms", "--lease"),
-    ("life_ms", "--life"),
-    ("min_run_ms", "--min-run"),
-    ("prepare_max_ms", "--prepare-max"),
-    ("stop_max_ms", "--stop-max"),
-    ("time_limit", "time_limit (--time-limit)"),
-    ("time_limit_default_ms", "--time-limit-default"),
-    ("time_limit_max_ms", "--time-limit-max"),
+    ("aging_ms", "aging"),
+    ("backfill_depth", "backfill_depth"),
+    ("boot_timeout_ms", "boot_timeout"),
+    ("fence_ms", "fence"),
+    ("for_ms", "for"),
+    ("half_life_ms", "half_life"),
+    ("idle_gpu_below_percent", "idle_gpu_below"),
+    ("idle_gpu_stop_ms", "idle_gpu_stop"),
+    ("idle_gpu_warn", "idle_gpu_warn"),
+    ("idle_gpu_warn_ms", "idle_gpu_warn"),
+    ("idle_ms", "idle"),
+    ("job_priority_max", "job_priority_max"),
+    ("keep_ms_max", "keep_at_most"),
+    ("lease_ms", "lease"),
+    ("life_ms", "life"),
+    ("min_run_ms", "min_run"),
+    ("prepare_max_ms", "prepare_max"),
+    ("stop_max_ms", "stop_max"),
+    ("time_limit", "time_limit"),
+    ("time_limit_default_ms", "time_limit_default"),
+    ("time_limit_max_ms", "time_limit_max"),
 ];
 
-/// The message of a rejection for users.
-fn message(rejection: &Rejection) -> String {
-    if let Rejection::InvalidArgument { field, problem } = rejection
-        && let Some((_, name)) = DISPLAYED_FIELD_NAMES.iter().find(|(key, _)| key == field)
-    {
-        return Rejection::invalid(name, problem.clone()).to_string();
+fn diagnostic(rejection: &Rejection) -> Diagnostic {
+    let mut diagnostic = Diagnostic::invalid(rejection.to_string(), "").with_code(rejection.code());
+    if let Rejection::InvalidArgument { field, problem } = rejection {
+        diagnostic.field = field.to_string();
+        if let Some((_, name)) = DISPLAYED_FIELD_NAMES.iter().find(|(key, _)| key == field) {
+            diagnostic.message = Rejection::invalid(name, problem.clone()).to_string();
+            diagnostic.cli_hint = format!("pass a valid --{}", name.replace('_', "-"));
+        }
     }
-    rejection.to_string()
+    diagnostic
 }
 
 impl ToProto for Rejection {
     type Proto = ErrorStatus;
 
     fn to_proto(&self) -> ErrorStatus {
-        let status = ErrorStatus::new(grpc_code(self), self.code(), message(self));
+        let status = ErrorStatus::from_diagnostic(grpc_code(self), diagnostic(self));
         match self {
             Rejection::NotFound(object)
             | Rejection::AlreadyExists(object)
@@ -82,7 +85,6 @@ impl ToProto for Rejection {
                 // `what` names the limit, by the frozen key of its message.
                 status.with_metadata("what", detail.key()).with_metadata("limit", limit)
             }
-            Rejection::InvalidArgument { field, .. } => status.with_metadata("field", field),
             Rejection::FeatureLevelTooLow { required, current } => {
                 status.with_metadata("needed", required).with_metadata("have", current)
             }
@@ -90,7 +92,8 @@ impl ToProto for Rejection {
                 let delay_ms = 0;
                 status.retry_after(delay_ms)
             }
-            Rejection::NotAllowed(_)
+            Rejection::InvalidArgument { .. }
+            | Rejection::NotAllowed(_)
             | Rejection::DoesNotFit(_)
             | Rejection::BadToken
             | Rejection::BreaksInvariant => status,

@@ -11,8 +11,9 @@ use prost::Message;
 use std::collections::{BTreeMap, BTreeSet};
 use tonic::{Code, Status};
 use tonic_types::pb;
-use yard_common::ErrorCode;
+use yard_common::diagnostic::ErrorKind;
 use yard_common::spec::Problems;
+use yard_common::{Diagnostic, ErrorCode};
 
 /// The `ErrorInfo` domain of Trainyard's error codes.
 pub const DOMAIN: &str = "trainyard";
@@ -21,6 +22,14 @@ pub const DOMAIN: &str = "trainyard";
 /// Unix time in milliseconds: the user's certificates are accepted only if they were issued from
 /// then on.
 pub const VALID_FROM_KEY: &str = "valid_from_wall_ms";
+
+/// The key in [`ErrorStatus::metadata`] for [`Diagnostic::field`].
+const FIELD_KEY: &str = "field";
+/// The key in [`ErrorStatus::metadata`] for [`Diagnostic::cli_hint`].
+pub const CLI_HINT_KEY: &str = "cli_hint";
+
+/// The field that a refusal names if the key of a page is invalid.
+pub const AFTER_KEY_FIELD: &str = "page.after_key";
 
 const ERROR_INFO_TYPE_URL: &str = "type.googleapis.com/google.rpc.ErrorInfo";
 const RETRY_INFO_TYPE_URL: &str = "type.googleapis.com/google.rpc.RetryInfo";
@@ -73,6 +82,34 @@ impl ErrorStatus {
             metadata: BTreeMap::new(),
             problems: None,
             retry_after_ms: None,
+        }
+    }
+
+    /// Encodes a diagnostic. The status's message ends with the fix, since many clients show only
+    /// that message.
+    #[must_use]
+    pub fn from_diagnostic(code: Code, diagnostic: Diagnostic) -> ErrorStatus {
+        let status = ErrorStatus::without_error_code(code, diagnostic.summary());
+        let parts = [(FIELD_KEY, diagnostic.field), (CLI_HINT_KEY, diagnostic.cli_hint)];
+        let parts = parts.into_iter().filter(|(_, text)| !text.is_empty());
+        let metadata = parts.map(|(key, text)| (key.into(), text)).collect();
+        ErrorStatus { reason: diagnostic.code.unwrap_or_default(), metadata, ..status }
+    }
+
+    /// Decodes the code, the field, the message and the CLI's hint.
+    #[must_use]
+    pub fn into_diagnostic(mut self) -> Diagnostic {
+        Diagnostic {
+            kind: match self.code {
+                Code::NotFound => ErrorKind::NotFound,
+                Code::PermissionDenied | Code::Unauthenticated => ErrorKind::Denied,
+                _ => ErrorKind::Refused,
+            },
+            code: Some(self.reason).filter(|reason| !reason.is_empty()),
+            field: self.metadata.remove(FIELD_KEY).unwrap_or_default(),
+            message: self.message,
+            cli_hint: self.metadata.remove(CLI_HINT_KEY).unwrap_or_default(),
+            ..Diagnostic::default()
         }
     }
 
@@ -240,10 +277,10 @@ impl From<&ConvertError> for ErrorStatus {
             | ConvertError::Missing { field }
             | ConvertError::Unknown { field, .. }
             | ConvertError::OutOfRange { field, .. } => {
-                with_grpc_code(Code::InvalidArgument).with_metadata("field", field)
+                with_grpc_code(Code::InvalidArgument).with_metadata(FIELD_KEY, field)
             }
             ConvertError::BadKey => {
-                with_grpc_code(Code::InvalidArgument).with_metadata("field", "page.after_key")
+                with_grpc_code(Code::InvalidArgument).with_metadata(FIELD_KEY, AFTER_KEY_FIELD)
             }
         }
     }
@@ -252,8 +289,8 @@ impl From<&ConvertError> for ErrorStatus {
 impl From<&Problems> for ErrorStatus {
     /// The message is only the summary line, with the number of problems. The details list them.
     fn from(problems: &Problems) -> ErrorStatus {
-        let code =
-            problems.list().first().map_or(ErrorCode::InvalidArgument, |problem| problem.code);
+        let code = problems.list().first().and_then(Diagnostic::error_code);
+        let code = code.unwrap_or(ErrorCode::InvalidArgument);
         let text = problems.to_string();
         let message = text.lines().next().unwrap_or_default();
         let error = ErrorStatus::new(Code::InvalidArgument, code, message);

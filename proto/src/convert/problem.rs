@@ -1,9 +1,9 @@
-//! Converts and displays the validation problems of job files.
+//! Converts the problems and warnings of job files.
 
 use crate::v1::{self, ProblemOrigin};
-use std::fmt;
-use yard_common::spec::tree::Origin;
-use yard_common::spec::{Problem, Problems};
+use yard_common::Diagnostic;
+use yard_common::spec::Problems;
+use yard_common::spec::tree::{Location, Origin};
 
 impl From<&Problems> for v1::ProblemList {
     fn from(problems: &Problems) -> Self {
@@ -14,8 +14,8 @@ impl From<&Problems> for v1::ProblemList {
     }
 }
 
-impl From<&Problem> for v1::Problem {
-    fn from(problem: &Problem) -> Self {
+impl From<&Diagnostic> for v1::Problem {
+    fn from(problem: &Diagnostic) -> Self {
         let location = &problem.at;
         let (origin, flag) = match &location.origin {
             Origin::File => (ProblemOrigin::File, String::new()),
@@ -26,7 +26,7 @@ impl From<&Problem> for v1::Problem {
             Origin::Rows(file) => (ProblemOrigin::Flag, format!("{file}:{}", location.line)),
         };
         v1::Problem {
-            code: problem.code.to_string(),
+            code: problem.code.clone().unwrap_or_default(),
             line: location.line,
             column: location.column,
             origin: origin.into(),
@@ -41,27 +41,25 @@ impl From<&Problem> for v1::Problem {
     }
 }
 
-impl fmt::Display for v1::Problem {
-    /// Uses the format of [`Problem`], so that a problem looks the same whether the client or a
-    /// coordinator found it. Error codes of later versions are shown unchanged.
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match (self.origin(), self.line) {
-            (ProblemOrigin::Flag, _) => f.write_str(&self.flag)?,
-            // Line 0 means that the problem concerns the whole file.
-            (_, 0) => f.write_str("file")?,
-            (_, line) => write!(f, "{line}:{}", self.column)?,
+impl From<&v1::Problem> for Diagnostic {
+    /// Drops the line number, because it refers to the canonical spec that was sent, not to the
+    /// user's file. The field's path locates the problem instead.
+    fn from(problem: &v1::Problem) -> Self {
+        let none_if_empty = |text: &str| (!text.is_empty()).then(|| text.to_string());
+        let flag = none_if_empty(&problem.flag).map(|flag| Origin::Flag(flag.into()));
+        Diagnostic {
+            code: none_if_empty(&problem.code),
+            at: Location { origin: flag.unwrap_or_default(), ..Location::default() },
+            field: problem.field.clone(),
+            value: problem.value.clone(),
+            nearest: none_if_empty(&problem.nearest),
+            ..Diagnostic::invalid(&problem.message, &problem.fix)
         }
-        if !self.field.is_empty() {
-            write!(f, "  {}", self.field)?;
-        }
-        if !self.value.is_empty() {
-            write!(f, " = {}", self.value)?;
-        }
-        writeln!(f, "  [{}]", self.code)?;
-        writeln!(f, "    {}", self.message)?;
-        if !self.nearest.is_empty() {
-            writeln!(f, "    did you mean {}?", self.nearest)?;
-        }
-        write!(f, "    fix: {}", self.fix)
+    }
+}
+
+impl From<&v1::Warning> for Diagnostic {
+    fn from(v1::Warning { field, message, fix }: &v1::Warning) -> Self {
+        Diagnostic { field: field.clone(), ..Diagnostic::advice(message, fix) }
     }
 }

@@ -11,6 +11,7 @@
 //! that is not downloaded is named in the [`DownloadReport`].
 
 mod batches;
+mod diagnostic;
 mod links;
 mod local_tree;
 mod locate;

@@ -305,7 +305,8 @@ fn suggest_set_flag(flag: &str) -> Option<Failure> {
     let origin_for_errors = flag;
     draft.set(&field, "x", origin_for_errors);
     let problems = draft.validate().err().unwrap_or_default();
-    let is_field = problems.list().iter().all(|problem| problem.code != ErrorCode::UnknownField);
+    let is_field =
+        problems.list().iter().all(|problem| problem.error_code() != Some(ErrorCode::UnknownField));
     let message = format!("there is no flag {flag}, but the job file has the field {field}");
     is_field.then(|| Failure::usage(message, format!("write --set {field}=VALUE")))
 }
@@ -406,7 +407,7 @@ mod tests {
     fn suggested_fix(line: &str) -> String {
         let arguments: Vec<String> = line.split(' ').map(String::from).collect();
         if let Err(failure) = check_dashes(&arguments) {
-            return failure.fix;
+            return failure.diagnostic.fix;
         }
         let version = "1";
         let long_version = "1";
@@ -415,7 +416,7 @@ mod tests {
             Err(error) => {
                 let is_file = |file: &str| matches!(file, "job.yaml" | "train.py");
                 suggest_correction(&arguments, &error, is_file)
-                    .map_or("clap error".into(), |failure| failure.fix)
+                    .map_or("clap error".into(), |failure| failure.diagnostic.fix)
             }
         }
     }

@@ -90,7 +90,7 @@ fn check_pool(pool: &Pool) -> Option<Problem> {
     match Cli::parse_arguments(version, long_version, arguments.map(Into::into)) {
         Ok(Cli { command: Command::Pool(PoolCommand::Create(args)), .. }) => {
             let failure = apply_provisioning_flags(&pool.name, None, &args.provisioning).err()?;
-            Some(Problem::error(&subject, failure.message, failure.fix))
+            Some(Problem::error(&subject, &failure.message, &failure.fix))
         }
         Ok(_) => None,
         Err(error) => {

@@ -6,6 +6,7 @@ use crate::failure::{Failure, exit};
 use crate::input::confirm_if_many_jobs;
 use crate::output::print_message;
 use crate::session::Session;
+use yard_common::Diagnostic;
 use yard_common::ErrorCode;
 use yard_present::{text, view};
 use yard_proto::v1;
@@ -203,7 +204,7 @@ pub(crate) async fn suspend(session: &Session, args: &HoldOrSuspendArgs) -> Resu
         let response = session.client.suspend(request).await?;
         print_message(&format!("{selected}: suspended; resume it with `yard resume {selected}`"));
         for warning in &response.warnings {
-            print_message(&format!("warning: {}", view::submission::format_warning(warning)));
+            print_message(&format!("warning: {}", Diagnostic::from(warning)));
         }
         Ok(0)
     })
@@ -272,7 +273,7 @@ async fn has_stopping_task(
 /// Suggests `yard retry` if the job has finished. Slurm users expect `requeue` to restart a
 /// finished job.
 fn with_retry_hint(mut failure: Failure, selected: &SelectedJob) -> Failure {
-    if failure.error_code == Some(ErrorCode::WrongState.to_string()) {
+    if failure.error_code() == Some(ErrorCode::WrongState) {
         failure.fix =
             format!("the job has finished; to submit it again: yard retry {}", selected.job);
     }
@@ -319,7 +320,7 @@ pub(crate) async fn set(session: &Session, args: &SetArgs) -> Result<u8, Failure
     session
         .print_item(&view::job_details::adjusted_job_item(job_id, &old_job, &new_job, changes))?;
     for warning in &response.warnings {
-        print_message(&format!("warning: {}", view::submission::format_warning(warning)));
+        print_message(&format!("warning: {}", Diagnostic::from(warning)));
     }
     Ok(0)
 }

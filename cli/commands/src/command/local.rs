@@ -11,7 +11,6 @@ use std::path::Path;
 use std::time::Duration;
 use yard_client::{Client, ClientError, Options, UNIMPLEMENTED};
 use yard_portal::device::Approval;
-use yard_present::cli_phrases::CHECK_COORDINATOR;
 use yard_present::view::doctor::{
     EXPIRY_WARNING_MS, Finding, certificate_expiry_finding, cluster_findings, coordinator_findings,
     cordon_findings, finding, finding_from_alarm, health_findings, relayed_node_findings,
@@ -246,8 +245,9 @@ pub(crate) async fn doctor(global: &GlobalArgs, args: &DoctorArgs) -> Result<u8,
     // An error stops the checks, and is reported as the last finding.
     if let Err(failure) = run_doctor_checks(global, &mut findings).await {
         // The usual fix refers to this command.
-        let fix = failure.fix.replace(CHECK_COORDINATOR, UNREACHABLE_FIX);
-        findings.push(finding(failure.message, fix));
+        let has_usual_fix = failure.fix == Failure::from(ClientError::NoAddress).fix;
+        let fix = if has_usual_fix { UNREACHABLE_FIX } else { &failure.fix };
+        findings.push(finding(&failure.message, fix));
         print_message("note: the remaining checks did not run");
     }
     let format = global.output.unwrap_or_default();
@@ -421,11 +421,12 @@ fn ok_or_add_finding<T>(
 ) -> Option<T> {
     match result {
         Ok(data) => return Some(data),
-        Err(Failure { exit_code: exit::DENIED, message, .. }) => {
-            print_message(&format!("note: did not check {subject}: {message}"));
+        Err(failure) if failure.exit_code == exit::DENIED => {
+            print_message(&format!("note: did not check {subject}: {}", failure.message));
         }
-        Err(Failure { message, fix, .. }) => {
-            findings.push(finding(format!("cannot check {subject}: {message}"), fix));
+        Err(failure) => {
+            let problem = format!("cannot check {subject}: {}", failure.message);
+            findings.push(finding(problem, &failure.fix));
         }
     }
     None

@@ -373,7 +373,11 @@ async fn remove_pool(session: &Session, pool: &str) -> Result<(), Failure> {
 
 /// If `failure` is the refusal to remove a pool that still has machines, replaces its message and
 /// hint by ones that explain how to empty the pool.
-async fn with_hint_to_delete_machines(session: &Session, name: &str, failure: Failure) -> Failure {
+async fn with_hint_to_delete_machines(
+    session: &Session,
+    name: &str,
+    mut failure: Failure,
+) -> Failure {
     let managed = match failure.exit_code {
         exit::FAILED => get_pool(session, name).await.ok().and_then(|pool| pool.managed),
         _ => None,
@@ -381,14 +385,10 @@ async fn with_hint_to_delete_machines(session: &Session, name: &str, failure: Fa
     let Some(managed) = managed.filter(|managed| !managed.machines.is_empty()) else {
         return failure;
     };
-    Failure {
-        message: format!(
-            "pool {name} still has machines: {}",
-            managed_pool::describe_machines(&managed)
-        ),
-        fix: format!("delete them first: yard pool scale {name} 0 --wait"),
-        ..failure
-    }
+    let machines = managed_pool::describe_machines(&managed);
+    failure.message = format!("pool {name} still has machines: {machines}");
+    failure.fix = format!("delete them first: yard pool scale {name} 0 --wait");
+    failure
 }
 
 /// Returns the `current` settings of a pool with the given flags applied.

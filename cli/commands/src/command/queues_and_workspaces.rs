@@ -263,9 +263,9 @@ async fn set_capacity_preference(session: &Session, args: &QueueArgs) -> Result<
     let order = order.into();
     let request = v1::SetQueueCapacityOrderRequest { queue, order, ..Default::default() };
     session.client.set_queue_capacity_order(request).await.map_err(|error| {
-        let failure = Failure::from(error);
-        let message = format!("the queue was saved without --prefer: {}", failure.message);
-        Failure { message, ..failure }
+        let mut failure = Failure::from(error);
+        failure.message.insert_str(0, "the queue was saved without --prefer: ");
+        failure
     })?;
     Ok(())
 }

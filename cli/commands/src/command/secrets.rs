@@ -43,7 +43,7 @@ pub(crate) async fn secret(session: &Session, command: &SecretCommand) -> Result
                 ..Default::default()
             };
             session.client.set_secret(request).await.map_err(|error| {
-                let mut error = yard_sdk::Error::from(error);
+                let mut error = Failure::from(error);
                 if error.kind == ErrorKind::Denied {
                     error.fix = format!("store it for your own jobs: yard secret set {name}");
                 }

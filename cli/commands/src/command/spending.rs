@@ -9,6 +9,7 @@ use crate::failure::{Failure, exit};
 use crate::output::{print_message, print_warnings};
 use crate::session::Session;
 use yard_client::{ClientError, UNIMPLEMENTED};
+use yard_common::Diagnostic;
 use yard_present::view::{budget, cost};
 use yard_proto::v1;
 use yard_sdk::money;
@@ -159,7 +160,7 @@ pub(super) fn removed_budget_note(had_budget: Result<bool, Failure>) -> Option<S
     match had_budget {
         Ok(had_budget) => had_budget
             .then(|| "note: its budget was removed too, and will not apply to a new pool".into()),
-        Err(Failure { message, .. }) => Some(format!(
+        Err(Failure { diagnostic: Diagnostic { message, .. }, .. }) => Some(format!(
             "warning: cannot check whether the pool had a budget, which is removed with it: \
              {message}"
         )),
@@ -175,7 +176,7 @@ fn unknown_vms_warning(services: Result<v1::ListServicesResponse, Failure>) -> O
             let text = "the cost omits VMs that the cluster has no record of; see `yard doctor`";
             has_unknown_vms.then(|| text.into())
         }
-        Err(Failure { message, .. }) => Some(format!(
+        Err(Failure { diagnostic: Diagnostic { message, .. }, .. }) => Some(format!(
             "cannot check whether the cost omits VMs that the cluster has no record of: {message}"
         )),
     }
@@ -189,7 +190,7 @@ fn feature_level_warning(feature_level: Result<u32, Failure>) -> Option<String> 
             "budgets need feature level {BUDGETS_FEATURE_LEVEL}, and the cluster is at level \
              {level}\n  fix: upgrade all coordinators, then run `yard cluster raise-level`"
         )),
-        Err(Failure { message, .. }) => {
+        Err(Failure { diagnostic: Diagnostic { message, .. }, .. }) => {
             Some(format!("cannot check whether the cluster supports budgets: {message}"))
         }
     }

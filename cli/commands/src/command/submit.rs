@@ -100,8 +100,8 @@ pub(crate) async fn dry_run(global: &GlobalArgs, args: &JobSourceArgs) -> Result
             // A failed scan of the code is only a warning, because a job file may be checked on a
             // machine that does not have its code.
             let to_warning = |error: Error| v1::Warning {
+                fix: error.cli_fix(),
                 message: error.message,
-                fix: error.fix,
                 ..Default::default()
             };
             bundle_result.clone().err().map(to_warning).into_iter().collect()

@@ -181,7 +181,7 @@ fn upload_failure(error: WriteError, source: &Path) -> Failure {
     match error {
         WriteError::Client(error) => {
             let mut failure = Failure::from(error);
-            if failure.error_code.as_deref() == Some(WRONG_STATE_CODE) && failure.fix.is_empty() {
+            if failure.code.as_deref() == Some(WRONG_STATE_CODE) && failure.fix.is_empty() {
                 failure.fix = "upload to a running job, or to a volume".into();
             }
             failure

@@ -83,10 +83,11 @@ async fn ls(session: &Session) -> Result<(), Failure> {
 pub(super) async fn get_user(session: &Session, name: &str) -> Result<v1::User, Failure> {
     let result = session.client.user(v1::GetUserRequest { user: name.to_string() }).await;
     let response = result.map_err(|error| match Failure::from(error) {
-        failure if failure.exit_code == exit::NOT_FOUND => {
+        mut failure if failure.exit_code == exit::NOT_FOUND => {
             let hint = "check the name with `yard user ls`; only cluster-wide operators and admins \
                         can see or change other users";
-            Failure { fix: hint.into(), ..failure }
+            failure.fix = hint.into();
+            failure
         }
         failure => failure,
     })?;

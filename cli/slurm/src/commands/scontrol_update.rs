@@ -39,7 +39,7 @@ pub(super) async fn update(session: &Session, words: &[&str]) -> Result<(), Fail
             ..v1::AdjustRequest::default()
         };
         for warning in session.cluster.client.adjust(request).await?.warnings {
-            session.program.warn(&yard_present::view::submission::format_warning(&warning));
+            session.program.warn(&yard_common::Diagnostic::from(&warning).to_string());
         }
     }
     Ok(())

@@ -122,7 +122,7 @@ pub(crate) async fn submit(
     };
     let response = request::send(session, request, job_file, &description.name).await?;
     for warning in &response.warnings {
-        program.warn(&view::submission::format_warning(warning));
+        program.warn(&yard_common::Diagnostic::from(warning).to_string());
     }
     yard_sdk::submit::report_prices(|notice| program.report(&notice.to_string()), &response);
     Ok(SubmittedJob { id: response.job_id, description })

@@ -1,7 +1,6 @@
 //! Users' roles: the role that applies in a workspace, and warnings about role changes and Unix
 //! accounts.
 
-use crate::cli_phrases::CHOOSE_WORKSPACE;
 use crate::text;
 use yard_proto::v1::{Grant, Role, User};
 
@@ -39,7 +38,7 @@ pub fn choose_workspace_hint(grants: &[Grant]) -> String {
     let names = grants.iter().map(|grant| &grant.workspace).filter(|name| !name.is_empty());
     match abbreviated_list(names) {
         names if names.is_empty() => "ask an admin for a role in a workspace".into(),
-        names => format!("{CHOOSE_WORKSPACE}: {names}"),
+        names => format!("set `workspace` to one of your workspaces: {names}"),
     }
 }
 

@@ -1,6 +1,5 @@
 //! The results of job submissions, as text and JSON.
 
-use crate::cli_phrases::FIX_SEPARATOR;
 use crate::json::{self, to_value};
 use crate::output::Item;
 use serde_json::Value;
@@ -31,12 +30,4 @@ pub fn dry_run_item(spec: &JobSpec, code: Option<Value>, text: String) -> Item {
     let fields: Value =
         serde_json::from_str(&spec.with_confidential_hidden().to_json()).unwrap_or_default();
     Item::new("JobSpec", spec.name().into(), to_value(json::DryRun { spec: fields, code }), text)
-}
-
-/// A coordinator's warning about a job, with its fix on a second line.
-pub fn format_warning(warning: &v1::Warning) -> String {
-    let v1::Warning { field, message, fix } = warning;
-    let field = if field.is_empty() { String::new() } else { format!("{field}: ") };
-    let fix = if fix.is_empty() { String::new() } else { format!("{FIX_SEPARATOR}{fix}") };
-    format!("{field}{message}{fix}")
 }

@@ -355,36 +355,3 @@ pub async fn is_directory(cluster: &Cluster, location: &v1::FilePlace) -> Result
         Err(error) => Err(error),
     }
 }
-
-impl RemoteError for Error {
-    fn is_not_found(&self) -> bool {
-        self.kind == ErrorKind::NotFound
-    }
-
-    fn is_unreachable(&self) -> bool {
-        self.kind == ErrorKind::Unreachable
-    }
-
-    fn cause(&self) -> &str {
-        &self.message
-    }
-}
-
-impl From<DownloadError<Error>> for Error {
-    fn from(error: DownloadError<Error>) -> Error {
-        match error {
-            DownloadError::Remote(error) => error,
-            DownloadError::NotFound(message) => Error::new(ErrorKind::NotFound, message, ""),
-            DownloadError::NotAllowed(message) => Error::new(ErrorKind::Denied, message, ""),
-            DownloadError::NoSpace(message) => Error::new(ErrorKind::Local, message, ""),
-            DownloadError::TooMany(message) => {
-                Error::invalid(message, "download its subdirectories one by one")
-            }
-            DownloadError::Local(path, error) => {
-                let message =
-                    format!("cannot write {}: {}", path.display(), format_error_chain(&error));
-                Error::new(ErrorKind::Local, message, "")
-            }
-        }
-    }
-}

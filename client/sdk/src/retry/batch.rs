@@ -8,7 +8,6 @@ use serde_json::Value;
 use yard_common::limits::DEPENDENCIES_MAX;
 use yard_common::spec::JobSpec;
 use yard_common::spec::batch::Batch;
-use yard_present::cli_phrases::RETRY_WHOLE_JOB;
 use yard_proto::v1::{self, GetJobResponse};
 
 /// Takes the `spec` of a retry of `original`, and returns it with `batch.from` set to the earlier
@@ -31,10 +30,7 @@ pub(super) async fn continue_job(
         || Error::new(ErrorKind::Refused, "cannot read the job's spec", "upgrade yard");
     let parsed_spec = JobSpec::from_json(spec).map_err(|_| unreadable_spec_error())?;
     let batch = parsed_spec.batch.clone().ok_or_else(unreadable_spec_error)?;
-    let refuse = |problem: &str| {
-        let fix = format!("{RETRY_WHOLE_JOB} yard retry {job_id}");
-        Err(Error::new(ErrorKind::Refused, format!("job {job_id} {problem}"), fix))
-    };
+    let refuse = |problem: &str| Err(super::no_failures_error(job_id, problem));
     // A job is complete once the results of all its workers are merged into one file.
     if options.failed && status.merged && status.failed == 0 {
         return refuse("has no failed items");

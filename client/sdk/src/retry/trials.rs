@@ -9,7 +9,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use yard_common::id::TaskRange;
 use yard_common::limits::SPEC_ENTRIES_MAX;
 use yard_common::spec::JobSpec;
-use yard_present::cli_phrases::RETRY_FAILED_TRIALS;
 use yard_proto::v1::{self, TrialState};
 
 /// Selects the trials to run again: those of `selected_tasks`, or all if that list is empty.
@@ -80,7 +79,8 @@ pub(super) fn spec_without_retries(cluster: &Cluster, spec: String) -> String {
         return spec;
     }
     search.remove("extends");
-    cluster.emit_note(format!("the whole search runs again; {RETRY_FAILED_TRIALS}"));
+    cluster
+        .emit_retry_note("the whole search runs again", "--failed retries only its failed trials");
     fields.to_string()
 }
 

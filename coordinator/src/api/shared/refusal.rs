@@ -5,14 +5,14 @@ use crate::member::read_index::ReadIndexError;
 use crate::sessions::{AgentRequestError, QueryError};
 use std::fmt;
 use tonic::{Code, Status};
-use yard_common::ErrorCode;
 use yard_common::spec::Problems;
+use yard_common::{Diagnostic, ErrorCode};
 use yard_convert::ToProto;
 use yard_convert::wire::PayloadError;
 use yard_core::command::Rejection;
 use yard_core::state::State;
 use yard_proto::convert::ConvertError;
-use yard_proto::convert::error::ErrorStatus;
+use yard_proto::convert::error::{CLI_HINT_KEY, ErrorStatus};
 use yard_runtime::identity::IdentityError;
 
 /// The default retry delay that is suggested to clients.
@@ -69,8 +69,8 @@ impl Refusal {
     /// Converts the rejection of a command. The message shows names from `state` instead of ids.
     pub(crate) fn from_rejection(rejection: &Rejection, state: &State) -> Refusal {
         let status = rejection.to_proto();
-        // Keep the message of `to_proto` for an invalid argument: it may show the command-line flag
-        // instead of the field's name, and it has no ids to replace.
+        // Keep the message of `to_proto` for an invalid argument: it shows the name under which
+        // users know the field, and it has no ids to replace.
         if matches!(rejection, Rejection::InvalidArgument { .. }) {
             return status.into();
         }
@@ -106,8 +106,14 @@ impl Refusal {
         field: &str,
         problem: &str,
     ) -> Refusal {
-        let status = ErrorStatus::new(code, error_code, format!("{field}: {problem}"));
-        status.with_metadata("field", field).into()
+        let diagnostic = Diagnostic::invalid(format!("{field}: {problem}"), /* fix */ "");
+        let diagnostic = Diagnostic { field: field.into(), ..diagnostic.with_code(error_code) };
+        ErrorStatus::from_diagnostic(code, diagnostic).into()
+    }
+
+    /// Adds the flag or command that helps with the fix, which only the CLI shows.
+    pub(crate) fn with_cli_hint(self, cli_hint: &str) -> Refusal {
+        self.0.with_metadata(CLI_HINT_KEY, cli_hint).into()
     }
 
     /// This version does not support the requested feature.

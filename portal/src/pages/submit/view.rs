@@ -10,13 +10,12 @@ use crate::html::layout::{Page, RefreshInterval};
 use crate::html::{banner, with_inline_code};
 use crate::job_file::form::{FormValues, Input, InputKind, OTHER_FIELDS, SECTIONS, WITHOUT_SHELL};
 use crate::job_file::schema;
-use crate::portal_terms::reword;
 use crate::sessions::new_secret;
 use crate::{python, queries, sign_in};
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use maud::{Markup, html};
-use yard_common::spec::Warning;
+use yard_common::Diagnostic;
 use yard_common::spec::problem::escaped_excerpt;
 use yard_present::output::Tone;
 
@@ -135,14 +134,14 @@ pub(super) fn render_problems_with_lines(text: &str, problems: &[Problem]) -> Ma
     }
 }
 
-pub(super) fn render_lint_warnings(text: &str, warnings: &[Warning]) -> Markup {
+pub(super) fn render_lint_warnings(text: &str, warnings: &[Diagnostic]) -> Markup {
     html! {
         p.valid { "No errors. Validate also checks names and limits in the cluster." }
-        @for Warning { at, message, fix, .. } in warnings { div {
+        @for Diagnostic { at, message, fix, .. } in warnings { div {
             (render_line_button(text, at.line as usize, at.column as usize))
             p.problem.warning {
-                "Warning: " (with_inline_code(&reword(message)))
-                span { (with_inline_code(&reword(fix))) }
+                "Warning: " (with_inline_code(message))
+                span { (with_inline_code(fix)) }
             }
         } }
     }

@@ -5,10 +5,10 @@
 use prost::Message;
 use std::collections::BTreeSet;
 use tonic::{Code, Status};
-use yard_common::ErrorCode;
 use yard_common::id::{FeatureLevel, JobId, QueueId};
 use yard_common::limits::JOB_FILE_PROBLEMS_MAX;
 use yard_common::spec::Draft;
+use yard_common::{Diagnostic, ErrorCode};
 use yard_convert::ToProto;
 use yard_core::command::{Detail, Object, Rejection};
 use yard_proto::convert::ConvertError;
@@ -93,15 +93,29 @@ fn every_problem_of_a_job_file_reaches_the_client() {
     assert!(problems.list().len() >= 2);
     let received = ErrorStatus::from_status(&Status::from(ErrorStatus::from(&problems)));
     assert_eq!(received.code, Code::InvalidArgument);
-    assert_eq!(received.reason, problems.list()[0].code.to_string());
+    assert_eq!(Some(received.reason), problems.list()[0].code);
     assert_eq!(received.message, format!("{} problems in job.yaml", problems.list().len()));
     let received_list = received.problems.unwrap();
     // `left_out` is the number of problems that were omitted.
     assert_eq!(received_list.left_out, 0);
-    let received_texts: Vec<String> =
-        received_list.problems.iter().map(ToString::to_string).collect();
-    let expected_texts: Vec<String> = problems.list().iter().map(ToString::to_string).collect();
-    assert_eq!(received_texts, expected_texts);
+    let without_line =
+        |problem: &Diagnostic| Diagnostic { at: Default::default(), ..problem.clone() };
+    assert_eq!(
+        Vec::from_iter(received_list.problems.iter().map(Diagnostic::from)),
+        Vec::from_iter(problems.list().iter().map(without_line))
+    );
+    for (received, problem) in received_list.problems.iter().zip(problems.list()) {
+        assert_eq!((received.line, received.column), (problem.at.line, problem.at.column));
+    }
+}
+
+#[test]
+fn a_refusal_names_the_field_and_has_the_flag_as_a_hint() {
+    let rejection = Rejection::invalid("boot_timeout_ms", Detail::from_key("too long"));
+    let received = ErrorStatus::from_status(&Status::from(rejection.to_proto())).into_diagnostic();
+    assert_eq!(received.summary(), "boot_timeout: too long");
+    assert_eq!(received.field, "boot_timeout_ms");
+    assert_eq!(received.cli_hint, "pass a valid --boot-timeout");
 }
 
 /// The size of the headers that carry a gRPC status, as HTTP/2 counts it: with 32 bytes of overhead

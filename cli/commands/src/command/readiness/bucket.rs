@@ -5,6 +5,7 @@ use super::set_aside_old_agents;
 use crate::failure::Failure;
 use futures_util::future::join_all;
 use yard_client::{Client, ClientError, Options, UNIMPLEMENTED};
+use yard_common::Diagnostic;
 use yard_proto::v1;
 
 const COORDINATOR_FIX: &str = "check the key, and that it may list, read, write and delete below \
@@ -88,6 +89,6 @@ fn not_tested(prefix: &str, error: ClientError) -> Outcome {
         let problem = format!("{prefix}the coordinator is too old for this check");
         return Outcome::untested(Check::Bucket, problem, "upgrade it");
     }
-    let Failure { message, fix, .. } = error.into();
+    let Diagnostic { message, fix, .. } = Failure::from(error).diagnostic;
     Outcome::untested(Check::Bucket, format!("{prefix}{message}"), fix)
 }

@@ -42,9 +42,12 @@ const SELF_TEST_VERSION: [u32; 3] = [0, 21, 0];
 
 /// Runs all checks. If they cannot start, that is reported as a failure.
 pub(super) async fn check(global: &GlobalArgs) -> Readiness {
-    run_checks(global).await.unwrap_or_else(|Failure { message, fix, .. }| {
-        let problem = format!("cannot start the test: {message}");
-        outcome::merge(vec![Outcome::failed(Check::Jobs, problem, fix)], /* node_count */ 0)
+    run_checks(global).await.unwrap_or_else(|failure| {
+        let problem = format!("cannot start the test: {}", failure.message);
+        outcome::merge(
+            vec![Outcome::failed(Check::Jobs, problem, &failure.fix)],
+            /* node_count */ 0,
+        )
     })
 }
 

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
 use yard_client::{ClientError, LogItem};
+use yard_common::Diagnostic;
 use yard_present::text;
 use yard_present::view::state::has_ended;
 use yard_proto::{TEST_JOB_LABEL, v1};
@@ -85,10 +86,10 @@ impl JobRunner {
     pub(super) async fn run(&self, test: TestJob<'_>) -> Result<JobResult, Outcome> {
         let job_id = self.submit(&test).await.map_err(|error| {
             let problem = format!("cannot submit the test job: {}", error.message);
-            Outcome::untested(test.check, problem, error.fix)
+            Outcome::untested(test.check, problem, error.cli_fix())
         })?;
         let result = self.wait_for_result(job_id, &test).await.unwrap_or_else(|error| {
-            let Failure { message, fix, .. } = error.into();
+            let Diagnostic { message, fix, .. } = Failure::from(error).diagnostic;
             Err(Outcome::untested(test.check, format!("cannot read the test job: {message}"), fix))
         });
         if !matches!(timeout(CLEANUP_TIMEOUT, self.remove(job_id)).await, Ok(Ok(()))) {

@@ -314,8 +314,7 @@ impl InputBinder<'_> {
         resolved_job.filter(|(_, job)| job.workspace == self.workspace).ok_or_else(|| {
             let owner = if matches!(producer.job, ProducerJob::Id(_)) { "" } else { " of yours" };
             let problem = format!("there is no job {producer}{owner} in this workspace");
-            let fix = yard_present::cli_phrases::LIST_JOBS;
-            self.invalid_input_error(&format!("{problem}; {fix}"))
+            self.invalid_input_error(&problem).with_cli_hint("yard ls --all lists the jobs")
         })
     }
 

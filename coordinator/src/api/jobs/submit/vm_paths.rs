@@ -41,7 +41,7 @@ pub(super) fn missing_workdir_warning(
          fail there",
         pool.name
     );
-    let fix = yard_present::cli_phrases::SET_VM_WORKDIR;
+    let fix = "upload the directory with `code: .`, or set `workdir` to a path that the VMs have";
     Some(Warning { field: "workdir".into(), message, fix: fix.into() })
 }
 
