@@ -138,13 +138,9 @@ impl Step<'_> {
         plan: &StepPlan,
         commands: Vec<Vec<String>>,
     ) -> TaskSettings {
-        let obstacle = if options.has("container-image") {
-            Some("the tasks of a step with an image share its CPUs")
-        } else if !task::is_supported(self.job) {
-            Some("at submission, the partition's agents were not all known to be 0.25 or later")
-        } else {
-            None
-        };
+        let obstacle = options
+            .has("container-image")
+            .then_some("the tasks of a step with an image share its CPUs");
         let text = options.text("cpu-bind").unwrap_or_default();
         let mut cpu_binding = CpuBinding::parse(text);
         if let Some(reason) = obstacle

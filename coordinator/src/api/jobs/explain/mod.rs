@@ -473,8 +473,7 @@ impl Api {
             root_failure,
         };
         let failure = failure_context.collect_details();
-        report.facts =
-            failure.what_happened().into_iter().chain(failure.old_agent_note()).collect();
+        report.facts = Vec::from_iter(failure.what_happened());
         report.facts.extend(cause_before_cancellation.map(|cause| {
             format!("attempt {attempt} had already ended: {}", text::cause(&cause.into()))
         }));
