@@ -378,7 +378,7 @@ impl Client {
     /// Streams the recursive listing of a directory. The stream does not resume if it breaks.
     ///
     /// # Errors
-    /// See [`ClientError`]. Coordinators before version 0.13.0 do not have this call.
+    /// See [`ClientError`].
     pub async fn list_tree(
         &self,
         request: v1::ListTreeRequest,
@@ -394,7 +394,7 @@ impl Client {
     /// Streams many small files. If the stream breaks, call again for the remaining files.
     ///
     /// # Errors
-    /// See [`ClientError`]. Coordinators before version 0.13.0 do not have this call.
+    /// See [`ClientError`].
     pub async fn read_files(
         &self,
         request: v1::ReadFilesRequest,

@@ -1,7 +1,7 @@
 //! Converts the errors of calls to diagnostics, each with its fix.
 
 use crate::error::{ClientError, Refusal};
-use crate::{UNAUTHENTICATED, UNIMPLEMENTED};
+use tonic::Code;
 use yard_common::ErrorCode;
 use yard_common::diagnostic::{Diagnostic, ErrorKind, format_error_chain, render_problems};
 
@@ -49,7 +49,7 @@ impl From<ClientError> for Diagnostic {
             }
             ClientError::Denied(refusal) => denial_with_fix(refusal),
             ClientError::Refused(Refusal { status, mut diagnostic }) => {
-                if status == UNIMPLEMENTED && diagnostic.code.is_none() {
+                if status == Code::Unimplemented && diagnostic.code.is_none() {
                     diagnostic.fix =
                         "the coordinators are older than this client; upgrade them".into();
                 }
@@ -79,7 +79,7 @@ impl From<ClientError> for Diagnostic {
 
 fn denial_with_fix(Refusal { status, diagnostic }: Refusal) -> Diagnostic {
     let (fix, cli_hint) = match diagnostic.error_code() {
-        Some(ErrorCode::Revoked) if status == UNAUTHENTICATED => (
+        Some(ErrorCode::Revoked) if status == Code::Unauthenticated => (
             "log in again: an administrator creates a token with `yard user invite`, after `yard \
              user enable` if you were disabled; a service account needs a new `yard user \
              credential`",

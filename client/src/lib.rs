@@ -37,8 +37,6 @@ pub const NOT_FOUND: tonic::Code = tonic::Code::NotFound;
 pub const UNAUTHENTICATED: tonic::Code = tonic::Code::Unauthenticated;
 /// The gRPC code for a request with an invalid field.
 pub const INVALID_ARGUMENT: tonic::Code = tonic::Code::InvalidArgument;
-/// The gRPC code for a call that the coordinator's version does not have.
-pub const UNIMPLEMENTED: tonic::Code = tonic::Code::Unimplemented;
 pub use code::{Upload, UploadSender};
 pub use error::{ClientError, Refusal};
 pub use exec::{Exec, Forward, InputSender, InteractiveStream, StreamClosed};

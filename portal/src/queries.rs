@@ -4,9 +4,9 @@ use crate::app::AuthenticatedUser;
 use crate::error::{Result, WebError};
 use schemars::JsonSchema;
 use serde::Deserialize;
+use yard_common::spec::time::{Direction, Time};
 use yard_proto::v1;
 use yard_sdk::pages::{Rows, all_pages};
-use yard_sdk::spec::time::{Direction, Time};
 use yard_sdk::{Notice, inspect, usage};
 
 pub(crate) const DAY_MS: u64 = 86_400_000;
@@ -86,7 +86,6 @@ pub(crate) async fn first_nonempty_job_page(
     mut request: v1::ListJobsRequest,
 ) -> Result<JobPage> {
     let mut job_page = JobPage::default();
-    let search_text = request.search.to_ascii_lowercase();
     for _ in 0..LIST_CALLS_MAX {
         let response = user.client.jobs(request.clone()).await?;
         user.add_warnings(response.warnings);
@@ -96,12 +95,6 @@ pub(crate) async fn first_nonempty_job_page(
             now: page.now.unwrap_or_default(),
             next_key: page.next_key,
         };
-        // Coordinators before 0.8.0 ignore the search text, so apply it here too.
-        job_page.jobs.retain(|job| {
-            [&job.name, &job.experiment]
-                .iter()
-                .any(|field| field.to_ascii_lowercase().contains(&search_text))
-        });
         if !job_page.jobs.is_empty() || job_page.next_key.is_empty() {
             break;
         }

@@ -105,6 +105,16 @@ def test_the_environment_variables_that_a_function_reads_are_sent(call, monkeypa
     assert call(lambda _: int(os.environ.get("SPLIT", "train") == "${HOME} $$ test")) == 1
 
 
+def test_a_sent_variable_does_not_turn_off_the_check_of_the_others(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setenv("SPLIT", "~/test")
+    assert yard.map(os.getenv, ["SPLIT"]) == ["~/test"]
+    assert not yard.job("last").info()["spec"].get("skip_checks")
+    with pytest.raises(yard.InvalidError, match="not replaced in env: DATA"):
+        yard.map(os.getenv, ["SPLIT"], env={"DATA": "~/data"})
+
+
 def test_a_variable_may_be_named_by_data_and_the_jobs_own_value_has_priority(monkeypatch):
     names = ["SPLIT", "FOLD", "CACHE"]
     for name in [*names, "UNREAD"]:

@@ -75,23 +75,12 @@ def test_the_results_of_an_earlier_release_can_be_read():
     assert scores.paths == ["a.jpg", "b.jpg"]
 
 
-@pytest.mark.parametrize("value", [np.float32(1), {"a": (1,)}, [(1,)]])
-def test_an_earlier_release_fails_instead_of_returning_a_tag(value):
-    scores = score(lambda items: [value] * len(items), [1, 2, 3], batch=3)
-    assert list(map(repr, scores)) == [repr(value)] * 3
-    with yard.job("last").download("results").joinpath("results.jsonl").open() as file:
-        stored = json.loads(file.readline())["result"]
-    # This is how 0.20.3 reads a result.
-    with pytest.raises(AttributeError, match="needs_a_newer_version"):
-        pickle.loads(base64.b64decode(stored["$pickle"]))
-
-
-def test_an_earlier_release_finds_the_index():
-    items = pd.Series([1, 2, 3], index=[2, 0, 1])
-    with local_score.worker_side(items, None, None, 2, True) as (_, _, entries, _):
-        # This is how 0.20.3 reads it. Without an index, `to_pandas` would number the rows.
-        text = "".join(entry[1] for entry in entries if isinstance(entry, list))
-    assert text and list(pickle.loads(zlib.decompress(base64.b64decode(text)))) == [2, 0, 1]
+def test_stored_results_with_the_guard_of_an_earlier_release_are_read():
+    guard = base64.b64encode(b"cyardwork\nneeds_a_newer_version\n.").decode()
+    row = {"index": 0, "item": 0, "result": {"$tuple": [1], "$pickle": guard}}
+    Path("results.jsonl").write_text(json.dumps(row, separators=(",", ":")) + "\n")
+    scores, _ = _results.read(1, Path("results.jsonl"), is_remote=False)
+    assert scores[0] == (1,)
 
 
 def test_a_class_is_created_once_and_cannot_disturb_the_protocol():

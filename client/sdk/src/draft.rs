@@ -487,8 +487,9 @@ impl UncheckedJob {
             );
             spec = self.validate_draft(&draft)?;
         }
-        // Lint only what the user wrote: nothing in an inherited value is meant to be expanded.
-        let draft_warnings = draft
+        // Lint before the inherited variables are added: the user did not write them.
+        let draft_warnings = self
+            .without_expansions_in_own_values(&draft, &spec)
             .lint(&|path| self.read_referenced_script(&spec, code_root.as_deref(), path))
             .map_err(|problems| self.invalid_job_error(&problems))?;
         let extra_variables =
@@ -533,6 +534,19 @@ impl UncheckedJob {
             unchecked: self.clone(),
             has_explicit_isolation: draft.has_explicit_isolation(),
         })
+    }
+
+    /// A copy of `draft` for the lints. A value in `env` that equals the submitter's own variable
+    /// is a real value, as an inherited one is, so nothing in it is meant to be expanded.
+    fn without_expansions_in_own_values(&self, draft: &Draft, spec: &JobSpec) -> Draft {
+        let mut draft = draft.clone();
+        for (name, value) in &self.context.variables {
+            if spec.env.iter().any(|(key, text)| key.as_str() == name && text.as_str() == value) {
+                let plain_value = value.replace(['$', '~'], "_");
+                draft.set_text(&format!("env.{name}"), &plain_value, SUBMIT_CONTEXT_ORIGIN);
+            }
+        }
+        draft
     }
 
     /// The selectors of the jobs that this job depends on, for the caller to resolve in place.

@@ -155,8 +155,6 @@ impl LogFollower {
                 self.attempt = attempt;
                 self.stream = Some(self.cluster.client.logs(v1::LogsRequest {
                     job_id: self.job_id,
-                    // `task_index` is the older form of `task`, for older coordinators.
-                    task_index: self.task.unwrap_or(0),
                     task: self.task,
                     attempt,
                     follow: true,

@@ -69,7 +69,7 @@ pub async fn add_failure_hint(
         let upload = job.code.as_ref().and_then(UploadRecord::load);
         let error_text = String::from_utf8_lossy(&failure.stderr_tail);
         let failed_job = FailedJob {
-            missing_program: missing_program(failure),
+            missing_program: Some(&*failure.missing_program).filter(|name| !name.is_empty()),
             ..FailedJob::new(&spec, upload.as_ref(), &error_text)
         };
         if let Some(Diagnostic { message, fix, .. }) = failed_job.find_hint() {
@@ -78,20 +78,6 @@ pub async fn add_failure_hint(
         }
     }
     file_version_note(&spec, explanation, response.job.as_ref()?)
-}
-
-/// The program that the node could not find when it started the job.
-fn missing_program(failure: &v1::FailureReport) -> Option<&str> {
-    if failure.missing_program.is_empty() {
-        parse_missing_program_of_older_coordinator(&failure.facts)
-    } else {
-        Some(&failure.missing_program)
-    }
-}
-
-/// Coordinators before 0.12.1 name a missing program only in a sentence among the report's `facts`.
-fn parse_missing_program_of_older_coordinator(facts: &[String]) -> Option<&str> {
-    facts.iter().find_map(|fact| fact.strip_prefix("the program ")?.strip_suffix(": not found"))
 }
 
 /// Whether the job has uploaded a local directory, and not only generated files.
@@ -206,10 +192,7 @@ impl<'a> FailedJob<'a> {
         }
         let cause = format!("the Python module {module} is not installed for the job");
         if module == "yardwork" {
-            return some_hint(
-                cause,
-                "agents provide it from 0.7.0 on, unless the command replaces $PYTHONPATH",
-            );
+            return some_hint(cause, "agents provide it, unless the command replaces $PYTHONPATH");
         }
         if self.spec.python.is_some() {
             return some_hint(cause, "add its package to the file that --python or `python` names");
@@ -346,7 +329,7 @@ mod tests {
         for (yaml, stderr, expected_text) in [
             ("", missing_module_error, "--code . --python requirements.txt"),
             ("code: .\npython: r.txt", missing_module_error, "add its package"),
-            ("", "ModuleNotFoundError: No module named 'yardwork'", "0.7.0"),
+            ("", "ModuleNotFoundError: No module named 'yardwork'", "$PYTHONPATH"),
             ("image: debian", missing_module_error, "use an image"),
             ("", "/bin/bash: line 1: python: command not found", "python3"),
             ("", "/usr/bin/env: ‘python’: No such file or directory", "python3"),
@@ -361,19 +344,14 @@ mod tests {
     }
 
     #[test]
-    fn a_missing_program_gets_the_same_fix_with_older_and_newer_coordinators() {
+    fn a_missing_program_gets_a_fix() {
         let spec = JobSpec::from_yaml("command: a\ncode: .").unwrap();
         for (program, expected_text) in
             [("python", "python3"), ("LR=3", "--env LR=3"), ("./a.sh", "--dry")]
         {
-            let newer = v1::FailureReport { missing_program: program.into(), ..Default::default() };
-            let facts = vec![format!("the program {program}: not found")];
-            let older = v1::FailureReport { facts, ..Default::default() };
-            for report in [newer, older] {
-                let missing_program = missing_program(&report);
-                let job = FailedJob { missing_program, ..FailedJob::new(&spec, None, "") };
-                assert!(job.find_hint().unwrap().fix.contains(expected_text), "{report:?}");
-            }
+            let job =
+                FailedJob { missing_program: Some(program), ..FailedJob::new(&spec, None, "") };
+            assert!(job.find_hint().unwrap().fix.contains(expected_text), "{program}");
         }
     }
 

@@ -8,7 +8,6 @@ use crate::select::{SelectedJob, resolve_one};
 use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
-use yard_client::ClientError;
 use yard_common::spec::JobSpec;
 use yard_common::spec::storage::Output;
 use yard_present::json::JobDetails;
@@ -88,8 +87,6 @@ pub async fn goodput(
 ) -> Option<v1::Goodput> {
     match cluster.client.call(v1::GetGoodputRequest { job_id }).await {
         Ok(response) => response.goodput,
-        // Coordinators before 0.15.0 do not measure goodput.
-        Err(ClientError::Refused(refusal)) if refusal.status == yard_client::UNIMPLEMENTED => None,
         Err(error) => {
             warnings.push(format!("cannot show the goodput: {}", Error::from(error).message));
             None
@@ -153,7 +150,7 @@ async fn read_job(cluster: &Cluster, job_id: u64) -> Result<JobData, Error> {
             points_max: 200,
             ..Default::default()
         };
-        // Ignore a failure, since coordinators before 0.6.0 record no metrics.
+        // The other details are useful without the charts, so ignore a failure.
         resource_usage = cluster.client.metrics(request).await.unwrap_or_default().series;
     }
     let goodput = goodput(cluster, job_id, &mut warnings).await;

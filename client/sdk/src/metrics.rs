@@ -111,15 +111,7 @@ pub async fn latest_values(
         while page.is_some() {
             let request =
                 v1::LatestMetricsRequest { job_ids: id_batch.into(), page, training: false };
-            let response = match cluster.client.latest_metrics(request).await {
-                // Coordinators before 0.6.0 have no metrics.
-                Err(yard_client::ClientError::Refused(refusal))
-                    if refusal.status == yard_client::UNIMPLEMENTED =>
-                {
-                    return Ok(combined);
-                }
-                result => result?,
-            };
+            let response = cluster.client.latest_metrics(request).await?;
             combined.tasks.extend(response.tasks);
             combined.warnings.extend(response.warnings);
             page = next_page_request(response.page);

@@ -25,8 +25,8 @@ use yard_client::new_request_id;
 use yard_common::id::TaskRange;
 use yard_common::limits::SPEC_ENTRIES_MAX;
 use yard_common::spec::JobSpec;
+use yard_present::text;
 use yard_present::view::state::has_ended;
-use yard_present::{text, view};
 use yard_proto::convert::request_id_to_bytes;
 use yard_proto::v1;
 use yard_runtime::digest::Sha256;
@@ -170,7 +170,8 @@ async fn can_inherit_tasks(
 ) -> Result<bool, Error> {
     let can_inherit = original.batch.is_none()
         && original.job.as_ref().is_some_and(|job| job.is_array && !job.archived)
-        && feature_level::fetch(cluster).await? >= WHOLE_RETRIES_LEVEL;
+        && cluster.client.status(v1::StatusRequest { brief: true }).await?.feature_level
+            >= WHOLE_RETRIES_LEVEL;
     if !can_inherit && let Ok(spec) = JobSpec::from_json(&original.spec) {
         check_task_count_is_unused(&spec, tasks)?;
     }

@@ -2,8 +2,7 @@
 //! a gang.
 
 use crate::cluster::Cluster;
-use crate::error::{Error, ErrorKind};
-use yard_client::{ClientError, UNIMPLEMENTED};
+use crate::error::Error;
 use yard_present::text::sanitize;
 use yard_proto::v1;
 
@@ -17,14 +16,7 @@ pub async fn fetch(
     cluster: &Cluster,
     request: v1::GetStacksRequest,
 ) -> Result<v1::GetStacksResponse, Error> {
-    match cluster.client.call(request).await {
-        Err(ClientError::Refused(refusal)) if refusal.status == UNIMPLEMENTED => {
-            let message = "cannot show stacks: the coordinators are older than 0.15.0";
-            let fix = "upgrade the coordinators and agents, or run py-spy with `yard exec`";
-            Err(Error::new(ErrorKind::Refused, message, fix))
-        }
-        result => Ok(result?),
-    }
+    Ok(cluster.client.call(request).await?)
 }
 
 /// Checks a running gang for a straggler, and adds the result to the explanation. The check takes a

@@ -3,7 +3,7 @@
 use crate::cluster::Cluster;
 use crate::code::{self, CodeBundle};
 use crate::draft::{PreparedJob, UncheckedJob};
-use crate::error::{Error, ErrorKind};
+use crate::error::Error;
 use crate::notice::Notice;
 use crate::select::resolve_one;
 pub use crate::submitted_secret::submitted_secret;
@@ -148,8 +148,7 @@ fn stale_output_warnings(spec: &JobSpec, bundle: &CodeBundle) -> Vec<String> {
 }
 
 /// Uploads code that [`scan`] has found, and submits the job. Unlike [`send`], it leaves the
-/// warnings and prices to the caller. With `dry_run`, the coordinator only checks the job. If an
-/// older cluster refuses typed parameters, the job is submitted again without their types.
+/// warnings and prices to the caller. With `dry_run`, the coordinator only checks the job.
 ///
 /// # Errors
 /// If the upload fails, or the cluster refuses the job.
@@ -159,34 +158,7 @@ pub async fn send_request(
     bundle: Option<&Arc<CodeBundle>>,
     dry_run: bool,
 ) -> Result<v1::SubmitResponse, Error> {
-    let error = match code::submit(cluster, build_request(prepared, dry_run), bundle).await {
-        Ok(response) => return Ok(response),
-        Err(error) => error,
-    };
-    // An older coordinator ignores the values, and then misses secrets with their names.
-    if prepared.submitted_secrets().iter().any(|secret| error.message.contains(&secret.name)) {
-        let message = "this cluster cannot take secrets at submission (--secret VARIABLE)";
-        let fix = "upgrade all coordinators, then run `yard cluster raise-level`; or use a \
-                   workspace secret: --secret VARIABLE=SECRET";
-        return Err(Error::new(ErrorKind::Refused, message, fix));
-    }
-    // A cluster below feature level 20 refuses typed parameters, but accepts their text.
-    if error.kind == ErrorKind::Invalid
-        && let Some(spec) = prepared.spec.without_parameter_types()
-    {
-        let mut untyped_job = prepared.clone();
-        untyped_job.spec = spec;
-        let request = build_request(&untyped_job, dry_run);
-        if let Ok(mut response) = code::submit(cluster, request, bundle).await {
-            response.warnings.push(v1::Warning {
-                field: String::new(),
-                message: "this cluster passes parameters as untyped text, without quotes".into(),
-                fix: "upgrade all coordinators, then run `yard cluster raise-level`".into(),
-            });
-            return Ok(response);
-        }
-    }
-    Err(error)
+    code::submit(cluster, build_request(prepared, dry_run), bundle).await
 }
 
 /// Checks that the job's Python package list is uploaded, so that the job does not fail on its

@@ -2,7 +2,7 @@
 //! client sends the start of each day.
 
 use crate::cluster::Cluster;
-use crate::error::{Error, ErrorKind};
+use crate::error::Error;
 use crate::local_time::{civil_datetime, system_zone, to_wall_ms};
 use jiff::tz::TimeZone;
 use jiff::{Timestamp, ZonedDateTime};
@@ -36,7 +36,7 @@ pub struct Query {
 /// Reads a report. Reports of adjacent periods add up to that of the whole period.
 ///
 /// # Errors
-/// If a key is unknown or repeated, the coordinator is too old for the keys, or the call fails.
+/// If a key is unknown or repeated, or the call fails.
 pub async fn report(cluster: &Cluster, query: &Query) -> Result<v1::UsageReportResponse, Error> {
     let groups = parse_keys(&query.keys)?;
     let mut days = Vec::new();
@@ -44,18 +44,15 @@ pub async fn report(cluster: &Cluster, query: &Query) -> Result<v1::UsageReportR
         let until_wall_ms = query.until_wall_ms.unwrap_or(u64::MAX).min(crate::now_wall_ms());
         days = query.zone.days(query.since_wall_ms, until_wall_ms);
     }
-    let first_group_except_day = groups.iter().copied().find(|group| *group != UsageGroup::Day);
     let request = v1::UsageReportRequest {
-        // A coordinator before 0.17.0 reads this field instead of `groups`.
-        group: first_group_except_day.unwrap_or(UsageGroup::Unspecified) as i32,
         groups: groups.iter().map(|group| *group as i32).collect(),
         since_wall_ms: query.since_wall_ms,
         until_wall_ms: query.until_wall_ms,
         workspace: query.workspace.clone(),
         days,
+        ..Default::default()
     };
-    let report = cluster.client.usage_report(request).await?;
-    if report.groups.is_empty() { complete_old_report(report, &groups) } else { Ok(report) }
+    Ok(cluster.client.usage_report(request).await?)
 }
 
 /// The lines below a report: its period in the time zone, and a note on missing prices.
@@ -175,27 +172,6 @@ fn parse_keys(keys: &[String]) -> Result<Vec<UsageGroup>, Error> {
     Ok(groups)
 }
 
-/// Fills in the fields that a coordinator before 0.17.0 does not send.
-fn complete_old_report(
-    mut report: v1::UsageReportResponse,
-    groups: &[UsageGroup],
-) -> Result<v1::UsageReportResponse, Error> {
-    if groups.len() > 1 || groups == [UsageGroup::Day] {
-        let message = "cannot sum by day or by several keys: the coordinator is older than 0.17.0";
-        return Err(Error::new(ErrorKind::Refused, message, "upgrade the coordinators"));
-    }
-    report.push_groups(groups.first().copied().unwrap_or(UsageGroup::Owner));
-    for row in &mut report.rows {
-        row.names = vec![row.name.clone()];
-        row.since_wall_ms = report.since_wall_ms;
-        row.until_wall_ms = report.until_wall_ms;
-    }
-    let warning = "the coordinator is older than 0.17.0: it extends the period to whole days in \
-                   UTC, and reports no waiting times";
-    report.warnings.push(warning.into());
-    Ok(report)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -242,18 +218,5 @@ mod tests {
         assert_eq!(parse("owner,user"), Err("cannot sum by owner twice".into()));
         assert_eq!(parse("team"), Err("cannot sum by \"team\"".into()));
         assert!("Europe/Berln".parse::<Zone>().unwrap_err().message.contains("Berln"));
-    }
-
-    #[test]
-    fn an_old_coordinator_serves_one_key_with_a_warning() {
-        let rows = vec![v1::UsageReportRow { name: "ann".into(), ..Default::default() }];
-        let old_report = v1::UsageReportResponse { rows, until_wall_ms: 7, ..Default::default() };
-        assert!(complete_old_report(old_report.clone(), &[UsageGroup::Day]).is_err());
-        let report = complete_old_report(old_report, &[UsageGroup::Owner]).unwrap();
-        let item = &view::usage::items(&report, "UTC")[0];
-        assert_eq!(
-            (&*item.keys["owner"], item.until_wall_ms, report.warnings.len()),
-            ("ann", 7, 1)
-        );
     }
 }

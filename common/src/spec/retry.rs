@@ -404,7 +404,7 @@ mod tests {
             "{lost: 1, exited: 1, LOST: 2}",
         ] {
             let problems = read(rules).unwrap_err();
-            assert_eq!(problems.list()[0].code, ErrorCode::DuplicateKey, "{rules}");
+            assert_eq!(problems.list()[0].error_code(), Some(ErrorCode::DuplicateKey), "{rules}");
         }
         let spec = read("{exited: {75: 5}, Exited: {76: 1}, signaled: 2}").unwrap();
         assert_eq!(JobSpec::from_json(&spec.to_json()).unwrap(), spec);

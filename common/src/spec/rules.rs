@@ -116,7 +116,8 @@ impl<'tree> RuleChecker<'_, 'tree> {
         // A misnamed command, such as `run: python3 train.py`, was already reported as an unknown
         // field.
         let is_command_misnamed = self.walk.problems.list().iter().any(|problem| {
-            problem.code == ErrorCode::UnknownField && problem.nearest.as_deref() == Some("command")
+            problem.error_code() == Some(ErrorCode::UnknownField)
+                && problem.nearest.as_deref() == Some("command")
         });
         if has_no_command
             && !is_command_misnamed

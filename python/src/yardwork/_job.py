@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 import html
-import json
 import math
 import os
-import re
 import sys
 import time
 from collections.abc import Generator
@@ -164,7 +162,8 @@ class Job(Task):
         for result in self._program.rows("results", str(self)):
             row = {key: result[key] for key in ["job", "task", "state", "step"] if key in result}
             metrics = {name: float(value) for name, value in result["metrics"].items()}
-            for group, values in [("parameters", _parameters(result)), ("metrics", metrics)]:
+            parameters = result["typed_parameters"]
+            for group, values in [("parameters", parameters), ("metrics", metrics)]:
                 for name, value in values.items():
                     row[f"{group}.{name}" if name in row else name] = value
             rows.append(row)
@@ -198,7 +197,7 @@ class Trial(Task):
 
     def __init__(self, search: Job, info: dict[str, Any], row: dict[str, Any]) -> None:
         super().__init__(search._program, f"{row['job']}[{row['task']}]")
-        self._search, self._info, self._stored = search, info, _parameters(row)
+        self._search, self._info, self._stored = search, info, dict(row["typed_parameters"])
         self.value = float(row["value"])
 
     @cached_property
@@ -246,20 +245,3 @@ def progress(job: dict[str, Any]) -> str:
     done = sum(job["counts"][state.lower()] for state in _FINISHED)
     tasks = f": {done} of {job['task_count']} tasks finished" if job["task_count"] > 1 else ""
     return f"job {job['id']} is {job['state']}{reason}{tasks}"
-
-
-def _parameters(row: dict[str, Any]) -> dict[str, Any]:
-    """A task's parameters with their types. Before 0.14.0, `yard` printed only their text."""
-    if "typed_parameters" in row:
-        return dict(row["typed_parameters"])
-    return {name: _infer_type(text) for name, text in row["parameters"].items()}
-
-
-def _infer_type(text: str) -> Any:
-    if re.fullmatch(r"\d+\.\d+0", text):  # A version, such as 3.10.
-        return text
-    try:
-        value = json.loads(text)
-    except ValueError:
-        return text
-    return value if isinstance(value, (int, float)) else text

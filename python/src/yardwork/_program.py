@@ -124,7 +124,7 @@ class Program:
             process.stdout.close()
             process.stderr.close()
             os.close(messages)
-        # A program that cannot use the pipe, such as an older one, reports its error on stderr.
+        # A program that cannot use the pipe reports its error on stderr.
         if code and not error and last.startswith(_ERROR):
             error = json.loads(last)["yard_error"]
         if code and error:

@@ -55,8 +55,6 @@ def retry_bundle(
         changes = dict(fields)
         if fields.keys() & {"python", "image"}:
             changes.update(command=launch["command"], env=launch["env"])
-            if "skip_checks" in launch:
-                changes["skip_checks"] = launch["skip_checks"]
         return retry(job, changes, *(options if correct else []))
 
 

@@ -85,7 +85,7 @@ def report(
     path = os.environ.get("YARD_METRICS_SOCKET")
     if not path:
         if "YARD_JOB_ID" in os.environ:
-            _warn("the node's agent is older than 0.6.0")
+            _warn("YARD_METRICS_SOCKET is not set")
         return
     fields = _flatten({**(metrics or {}), **more}, "")
     counts = {"step": step, "total_steps": total_steps, "_rank": rank()}

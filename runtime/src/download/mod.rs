@@ -168,11 +168,10 @@ pub enum RemoteEntryKind {
     File {
         /// The size in bytes.
         len: u64,
-        /// Whether the file is executable. `None` if an older agent or coordinator did not report
-        /// it.
+        /// Whether the file is executable. `None` if no listing shows the file.
         executable: Option<bool>,
     },
-    /// A symlink and its target, which is empty if an older agent or coordinator did not report it.
+    /// A symlink and its target.
     Link(String),
     /// A socket, a named pipe or a device.
     Special,

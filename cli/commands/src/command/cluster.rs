@@ -6,7 +6,7 @@ use crate::failure::{Failure, exit};
 use crate::input::confirm;
 use crate::output::print_message;
 use crate::session::Session;
-use yard_client::{ClientError, UNIMPLEMENTED};
+use yard_client::ClientError;
 use yard_present::view;
 use yard_proto::v1;
 
@@ -50,10 +50,8 @@ async fn show_status(session: &Session) -> Result<(), Failure> {
     let replication =
         match session.client.replication_status(v1::ReplicationStatusRequest::default()).await {
             Ok(replication) => Some(replication),
-            // The call is denied to a user without a cluster-wide role, and an old coordinator does
-            // not implement it.
+            // The call is denied to a user without a cluster-wide role.
             Err(ClientError::Denied(_)) => None,
-            Err(ClientError::Refused(refusal)) if refusal.status == UNIMPLEMENTED => None,
             Err(error) => {
                 print_message(&format!(
                     "warning: the replication of stored data is unknown: {error}"
@@ -90,12 +88,7 @@ async fn remove_coordinator(
     let mut last_progress_line = String::new();
     // Repeat the request until the data is moved. Each response reports the progress.
     let removal = loop {
-        let removal = match session.client.decommission_member(request).await {
-            Err(ClientError::Refused(refusal)) if refusal.status == UNIMPLEMENTED => {
-                return remove_with_legacy_rpc(session, coordinator_id).await;
-            }
-            result => result?,
-        };
+        let removal = session.client.decommission_member(request).await?;
         if removal.is_removed {
             break removal;
         }
@@ -111,24 +104,6 @@ async fn remove_coordinator(
     for warning in &removal.warnings {
         print_message(&format!("warning: {warning}"));
     }
-    print_removal_notes(coordinator_id);
-    Ok(())
-}
-
-/// Removes a coordinator with `RemoveMember`, for clusters that do not support
-/// `DecommissionMember`. A leader without `DecommissionMember` does not move the coordinator's data
-/// first.
-async fn remove_with_legacy_rpc(session: &Session, coordinator_id: u64) -> Result<(), Failure> {
-    print_message(
-        "warning: a coordinator runs a version that does not move stored data; if it is the \
-         leader, outputs and logs that only the removed coordinator has are lost",
-    );
-    session.client.remove_member(v1::RemoveMemberRequest { member_id: coordinator_id }).await?;
-    print_removal_notes(coordinator_id);
-    Ok(())
-}
-
-fn print_removal_notes(coordinator_id: u64) {
     print_message(&format!("coordinator {coordinator_id} removed"));
     print_message(
         "next: stop it, and run `yard coordinator reset` on its machine to delete its data",
@@ -137,4 +112,5 @@ fn print_removal_notes(coordinator_id: u64) {
         "note: service accounts know only the coordinators that existed when their credentials \
          were created; run `yard user credential NAME` again, or set YARD_ADDR for them",
     );
+    Ok(())
 }

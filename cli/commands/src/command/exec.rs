@@ -78,12 +78,9 @@ pub(super) async fn resolve_rank(
 ) -> Result<v1::RankPlace, Failure> {
     let selected = resolve_one(session, job).await?;
     let task = selected.only_task()?;
-    let task_index = task.unwrap_or(0);
     // In the API, attempt 0 stands for the running attempt.
     let attempt = attempt.unwrap_or(0);
-    // `task_index` is the older form of `task`. The coordinator uses it only if `task` is absent,
-    // and index 0 then selects the job's first task.
-    Ok(v1::RankPlace { job_id: selected.job, task_index, attempt, rank, task })
+    Ok(v1::RankPlace { job_id: selected.job, attempt, rank, task, ..Default::default() })
 }
 
 /// Runs a program in an exec session of the `target` rank, and returns its exit code.

@@ -129,8 +129,7 @@ async fn get_file_server(
     })
 }
 
-/// Returns the names of the volumes that a node serves. The list is empty if the request fails, for
-/// example because the coordinator is too old.
+/// Returns the names of the volumes that a node serves. The list is empty if the request fails.
 pub(super) async fn volumes_served_by(session: &Session, node: &str) -> Vec<String> {
     let request = v1::ListFileServersRequest { node: node.into(), ..Default::default() };
     let servers = list_file_servers(session, &request).await.unwrap_or_default();

@@ -1,7 +1,7 @@
 //! `yard usage` and `yard audit`, and paged queries of the job history.
 
 use crate::args::{AuditArgs, PastTime, UsageArgs};
-use crate::failure::{Failure, exit};
+use crate::failure::Failure;
 use crate::output::{print_message, print_warnings};
 use crate::session::Session;
 use std::collections::BTreeSet;
@@ -108,17 +108,10 @@ pub(super) async fn list_newest_jobs(
     request: v1::ListJobsRequest,
     limit: Option<u32>,
 ) -> Result<Rows<v1::Job>, Failure> {
-    let needs_history_support = !request.labels.is_empty()
-        || request.ended_since_wall_ms > 0
-        || request.ended_until_wall_ms.is_some();
     let fetch_page = async |page| {
         let request =
             v1::ListJobsRequest { page: Some(page), newest_first: true, ..request.clone() };
         let response = session.client.jobs(request).await?;
-        if needs_history_support && !response.supports_history {
-            let message = "the coordinator cannot filter by label or date";
-            return Err(Failure::new(exit::FAILED, message, "upgrade it to version 0.6.0"));
-        }
         Ok(PageResponse { rows: response.jobs, info: response.page, warnings: response.warnings })
     };
     let mut jobs =

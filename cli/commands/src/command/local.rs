@@ -9,7 +9,7 @@ use crate::output::{print_message, print_to_stdout};
 use crate::session::note_coordinator_wait;
 use std::path::Path;
 use std::time::Duration;
-use yard_client::{Client, ClientError, Options, UNIMPLEMENTED};
+use yard_client::{Client, ClientError, Options};
 use yard_portal::device::Approval;
 use yard_present::view::doctor::{
     EXPIRY_WARNING_MS, Finding, certificate_expiry_finding, cluster_findings, coordinator_findings,
@@ -355,7 +355,7 @@ async fn run_doctor_checks(
         findings.extend(check_sole_administrator(&users, own_user_id, certificate_remaining_ms));
         findings.extend(view::sso::findings(&users));
     }
-    check_scheduling(&client, status.feature_level, findings).await;
+    check_scheduling(&client, findings).await;
     Ok(())
 }
 
@@ -393,20 +393,17 @@ fn check_leases(pools: &[v1::Pool], status: &v1::StatusResponse, findings: &mut 
             coordinator.id
         ));
     }
-    for note in view::doctor::short_lease_notes(pools, status.feature_level) {
+    for note in view::doctor::short_lease_notes(pools) {
         print_message(&note);
     }
 }
 
 /// Checks reservations, guarantees and queue rules.
-async fn check_scheduling(client: &Client, feature_level: u32, findings: &mut Vec<Finding>) {
-    let scheduling = match client.scheduling(v1::GetSchedulingRequest {}).await {
-        Err(ClientError::Refused(refusal)) if refusal.status == UNIMPLEMENTED => return,
-        result => result.map_err(Failure::from),
-    };
+async fn check_scheduling(client: &Client, findings: &mut Vec<Finding>) {
+    let scheduling = client.scheduling(v1::GetSchedulingRequest {}).await.map_err(Failure::from);
     if let Some(scheduling) = ok_or_add_finding("scheduling", scheduling, findings) {
         findings.extend(view::doctor::reservation_findings(&scheduling.reservations));
-        let notes = view::doctor::scheduling_notes(&scheduling, feature_level);
+        let notes = view::doctor::scheduling_notes(&scheduling);
         notes.iter().for_each(|note| print_message(note));
     }
 }

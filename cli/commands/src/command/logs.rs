@@ -143,8 +143,7 @@ async fn print_logs_of_task(
         };
         let request = v1::LogsRequest {
             job_id,
-            // `task_index` is the older form of `task`.
-            task_index: task.unwrap_or(0),
+            task_index: 0,
             task,
             attempt,
             ranks,

@@ -111,7 +111,7 @@ pub(super) async fn sole_copy_warnings(session: &Session, node: &str, advice: &s
             let checkpoints = view::replication::sole_checkpoint_copy_warning(node, &status);
             files.map(|files| format!("{files}. {advice}")).into_iter().chain(checkpoints).collect()
         }
-        // The node does not exist, the coordinator is too old, or the user lacks permission.
+        // The node does not exist, or the user lacks permission.
         Err(ClientError::Refused(_) | ClientError::Denied(_)) => Vec::new(),
         Err(error) => {
             print_message(&format!("warning: cannot check which files only {node} has: {error}"));

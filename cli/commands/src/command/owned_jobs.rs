@@ -1,7 +1,6 @@
-//! Handles a user's unfinished jobs after a change of that user's access. The command holds the
-//! jobs that the user may no longer run, and prints notes about the user's jobs. A held job starts
-//! no new attempt until it is released, as with `yard hold`. This is unrelated to the scheduler's
-//! holds.
+//! Notes about a user's unfinished jobs after a change of that user's access. The coordinators hold
+//! the jobs that the user may no longer run. A held job starts no new attempt until it is released,
+//! as with `yard hold`. This is unrelated to the scheduler's holds.
 
 use crate::failure::{Failure, exit};
 use crate::input::JOBS_WITHOUT_CONFIRMATION_MAX;
@@ -15,10 +14,9 @@ use yard_proto::v1::{self, JobState};
 /// The states of jobs that have a task on a node.
 const ACTIVE_STATES: [JobState; 3] = [JobState::Preparing, JobState::Running, JobState::Stopping];
 
-/// Holds the unfinished jobs in workspaces where `grants` no longer let `owner` submit jobs, and
-/// prints how to cancel them. Only clusters below feature level 12 (`RESTORE_AND_ACCESS`) need
-/// these holds: in later ones, the coordinators have already held the jobs.
-pub(super) async fn hold_unauthorized_jobs(
+/// Lists the unfinished jobs in workspaces where `grants` no longer let `owner` submit jobs, and
+/// prints how to cancel them.
+pub(super) async fn note_unauthorized_jobs(
     session: &Session,
     owner: &str,
     grants: &[v1::Grant],
@@ -33,17 +31,6 @@ pub(super) async fn hold_unauthorized_jobs(
         result => result?,
     };
     jobs.retain(|job| role_in(grants, &job.workspace) < v1::Role::User);
-    for job in jobs.iter().filter(|job| job.held.is_none()) {
-        let reason = "its owner can no longer run jobs in this workspace".into();
-        let request = v1::HoldRequest { job_id: job.id, reason, ..Default::default() };
-        if let Err(error) = session.client.hold(request).await {
-            print_message(&format!(
-                "warning: cannot hold job {}: {}",
-                job.id,
-                Failure::from(error).message
-            ));
-        }
-    }
     describe_held_jobs(owner, &jobs).iter().for_each(|line| print_message(line));
     Ok(())
 }

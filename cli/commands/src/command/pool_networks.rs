@@ -51,19 +51,15 @@ fn parse_networks(list_name: &str, values: &[String]) -> Result<Vec<String>, Fai
 }
 
 /// Prints the pool's resulting restrictions. Warns if all of IPv4 is denied while IPv6 is not, or
-/// if some nodes cannot start jobs. Fails if the coordinator has ignored the restrictions. Does
-/// nothing if neither flag is given.
+/// if some nodes cannot start jobs. Does nothing if neither flag is given.
 pub(super) async fn report_restrictions(session: &Session, args: &PoolArgs) -> Result<(), Failure> {
-    let no_current_networks = None;
-    let Some(requested) = networks_with_flags(no_current_networks, args)? else { return Ok(()) };
+    if args.allow_networks.is_none() && args.deny_networks.is_none() {
+        return Ok(());
+    }
     let pool = super::pools::get_pool(session, &args.pool).await?;
     let v1::PoolNetworks { allow, deny } =
         pool.settings.and_then(|settings| settings.networks).unwrap_or_default();
     let policy = Policy { allow, deny };
-    // An older coordinator silently drops the restrictions.
-    if policy.is_empty() && requested != v1::PoolNetworks::default() {
-        return Err(super::pools::ignored_setting_error("the network restrictions"));
-    }
     // A policy is displayed as a phrase that continues this sentence.
     print_message(&format!(
         "new jobs {policy}\nnote: jobs that are already on a node keep their previous rules"

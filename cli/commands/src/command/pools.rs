@@ -48,14 +48,14 @@ pub(crate) async fn run_pool_command(
             create(session, args).await?;
             print_volume_access_note(args);
             pool_lease::warn_about_ineffective_times(session, args).await;
-            verify_on_demand_fallback(session, args).await?;
+            check_fallback_prices(session, args).await?;
             pool_networks::report_restrictions(session, args).await?;
         }
         PoolCommand::Set(args) => {
             update(session, args).await?;
             print_volume_access_note(args);
             pool_lease::warn_about_ineffective_times(session, args).await;
-            verify_on_demand_fallback(session, args).await?;
+            check_fallback_prices(session, args).await?;
             pool_networks::report_restrictions(session, args).await?;
             wait_for_image_check(session, args).await?;
         }
@@ -130,30 +130,17 @@ async fn check_pool(session: &Session, pool: &str) -> Result<u8, Failure> {
     Ok(has_failed.into())
 }
 
-/// Returns the error for a setting that an older coordinator has silently dropped.
-pub(super) fn ignored_setting_error(setting: &str) -> Failure {
-    Failure::new(
-        exit::FAILED,
-        format!("the cluster ignored {setting}"),
-        "upgrade all coordinators to 0.8.0 or later",
-    )
-}
-
-/// Verifies that the cluster has stored `--on-demand-fallback`. Warns if a shape has a price, but
-/// no `--fallback-price`.
-async fn verify_on_demand_fallback(session: &Session, args: &PoolArgs) -> Result<(), Failure> {
+/// With `--on-demand-fallback`, warns if a shape has a price, but no `--fallback-price`.
+async fn check_fallback_prices(session: &Session, args: &PoolArgs) -> Result<(), Failure> {
     if !args.provisioning.on_demand_fallback {
         return Ok(());
     }
     let settings =
         get_pool(session, &args.pool).await?.managed.and_then(|managed| managed.settings);
-    let settings = settings
-        .filter(|settings| settings.on_demand_fallback)
-        .ok_or_else(|| ignored_setting_error("--on-demand-fallback"))?;
     let lacks_fallback_price = |shape: &v1::ShapeChoice| {
         shape.price_micros.is_some() && shape.fallback_price_micros.is_none()
     };
-    if settings.shapes.iter().any(lacks_fallback_price) {
+    if settings.is_some_and(|settings| settings.shapes.iter().any(lacks_fallback_price)) {
         print_message("warning: the cost will omit on-demand machines; add --fallback-price");
     }
     Ok(())
@@ -311,8 +298,7 @@ async fn update(session: &Session, args: &PoolArgs) -> Result<(), Failure> {
 /// its settings.
 ///
 /// # Errors
-/// If the provider rejects a shape that the command line named, or the cluster has ignored
-/// `--keep-at-most`.
+/// If the provider rejects a shape that the command line named.
 async fn report_provisioning(session: &Session, args: &PoolArgs) -> Result<(), Failure> {
     let name = &args.pool;
     let pool = wait_for_shape_descriptions(session, &args.pool).await?;
@@ -328,10 +314,6 @@ async fn report_provisioning(session: &Session, args: &PoolArgs) -> Result<(), F
         print_message(&format!(
             "warning: the provider has not answered yet; see `yard pool show {name}`"
         ));
-    }
-    if args.provisioning.keep_at_most.is_some() && settings.keep_limit.is_none() {
-        let fix = "upgrade all coordinators to 0.11.0 or later";
-        return Err(Failure::new(exit::FAILED, "the cluster ignored --keep-at-most", fix));
     }
     if args.setup.setup_timeout.is_some_and(|timeout| timeout.ms() >= settings.boot_timeout_ms) {
         print_message(&format!(

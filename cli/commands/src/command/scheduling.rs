@@ -52,15 +52,6 @@ pub(super) async fn set_policy(session: &Session, queue_args: &QueueArgs) -> Res
         ..Default::default()
     };
     session.client.set_queue_policy(request).await?;
-    if queue_args.policy.auto_resume == Some(true) {
-        // Coordinators before 0.15.0 ignore `auto_resume`, so check that it was stored.
-        let request = v1::GetQueueRequest { queue: queue_args.queue.clone() };
-        let policy = session.client.queue(request).await?.queue.and_then(|queue| queue.policy);
-        if policy.is_none_or(|policy| policy.auto_resume.is_none()) {
-            let problem = "cannot set --auto-resume: the coordinators do not support it";
-            return Err(Failure::usage(problem, "upgrade them to version 0.15.0 or later"));
-        }
-    }
     Ok(())
 }
 

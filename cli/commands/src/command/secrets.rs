@@ -145,7 +145,7 @@ async fn personal_secret(session: &Session, command: &SecretCommand) -> Result<u
     Ok(0)
 }
 
-/// The names of the user's personal secrets, for notes. An older cluster has none.
+/// The names of the user's personal secrets, for notes.
 async fn personal_secret_names(session: &Session) -> Vec<String> {
     let response = session.client.personal_secrets(v1::ListPersonalSecretsRequest {}).await;
     response.into_iter().flat_map(|response| response.secrets).map(|secret| secret.name).collect()

@@ -8,15 +8,11 @@ use crate::args::{
 use crate::failure::{Failure, exit};
 use crate::output::{print_message, print_warnings};
 use crate::session::Session;
-use yard_client::{ClientError, UNIMPLEMENTED};
 use yard_common::Diagnostic;
 use yard_present::view::{budget, cost};
 use yard_proto::v1;
 use yard_sdk::money;
 use yard_sdk::pools::{MissingPrice, missing_price};
-
-/// The feature level that introduced budgets.
-const BUDGETS_FEATURE_LEVEL: u32 = 18;
 
 /// Runs `yard cost`.
 pub(super) async fn cost(session: &Session, args: &CostArgs) -> Result<u8, Failure> {
@@ -58,11 +54,6 @@ pub(super) async fn budget(session: &Session, command: &BudgetCommand) -> Result
                 .budgets
                 .iter()
                 .for_each(|listed_budget| print_budget_warnings(listed_budget, &response));
-            if response.budgets.is_empty() {
-                let status = session.client.status(v1::StatusRequest::default()).await;
-                let level = status.map(|status| status.feature_level).map_err(Failure::from);
-                print_warnings(&feature_level_warning(level));
-            }
         }
         BudgetCommand::Set(args) => set_budget(session, args).await?,
         BudgetCommand::Rm { scope, period } => remove_budgets(session, scope, *period).await?,
@@ -145,13 +136,9 @@ async fn list_budgets(session: &Session) -> Result<v1::ListBudgetsResponse, Fail
     Ok(session.client.budgets(v1::ListBudgetsRequest {}).await?)
 }
 
-/// Whether a pool has a budget. Returns false if the coordinators are too old to support budgets.
+/// Whether a pool has a budget.
 pub(super) async fn pool_has_budget(session: &Session, pool: &str) -> Result<bool, Failure> {
-    let budgets = match session.client.budgets(v1::ListBudgetsRequest {}).await {
-        Ok(response) => response.budgets,
-        Err(ClientError::Refused(refusal)) if refusal.status == UNIMPLEMENTED => Vec::new(),
-        Err(error) => return Err(error.into()),
-    };
+    let budgets = list_budgets(session).await?.budgets;
     Ok(budgets.iter().any(|budget| budget.key.as_ref().is_some_and(|key| key.pool == pool)))
 }
 
@@ -179,20 +166,6 @@ fn unknown_vms_warning(services: Result<v1::ListServicesResponse, Failure>) -> O
         Err(Failure { diagnostic: Diagnostic { message, .. }, .. }) => Some(format!(
             "cannot check whether the cost omits VMs that the cluster has no record of: {message}"
         )),
-    }
-}
-
-/// A warning if the cluster's feature level is too low for budgets, or may be.
-fn feature_level_warning(feature_level: Result<u32, Failure>) -> Option<String> {
-    match feature_level {
-        Ok(BUDGETS_FEATURE_LEVEL..) => None,
-        Ok(level) => Some(format!(
-            "budgets need feature level {BUDGETS_FEATURE_LEVEL}, and the cluster is at level \
-             {level}\n  fix: upgrade all coordinators, then run `yard cluster raise-level`"
-        )),
-        Err(Failure { diagnostic: Diagnostic { message, .. }, .. }) => {
-            Some(format!("cannot check whether the cluster supports budgets: {message}"))
-        }
     }
 }
 
@@ -298,26 +271,12 @@ mod tests {
     #[test]
     fn failed_check_is_reported_with_its_cause() {
         let failure = || Failure::new(exit::UNREACHABLE, "no coordinator answers", "");
-        for warning in [
-            removed_budget_note(Err(failure())),
-            unknown_vms_warning(Err(failure())),
-            feature_level_warning(Err(failure())),
-        ] {
+        for warning in [removed_budget_note(Err(failure())), unknown_vms_warning(Err(failure()))] {
             let text = warning.unwrap();
             assert!(text.contains("cannot check") && text.ends_with("no coordinator answers"));
         }
         assert_eq!(removed_budget_note(Ok(false)), None);
         assert_eq!(unknown_vms_warning(Ok(v1::ListServicesResponse::default())), None);
-    }
-
-    #[test]
-    fn feature_level_without_budgets_causes_a_warning() {
-        assert!(
-            feature_level_warning(Ok(17))
-                .unwrap()
-                .contains("level 18, and the cluster is at level 17")
-        );
-        assert_eq!(feature_level_warning(Ok(18)), None);
     }
 
     #[test]

@@ -4,7 +4,6 @@ use crate::args::SsoArgs;
 use crate::failure::Failure;
 use crate::output::print_message;
 use crate::session::Session;
-use yard_client::{ClientError, UNIMPLEMENTED};
 use yard_present::{text, view};
 use yard_proto::v1;
 
@@ -37,24 +36,7 @@ pub(super) async fn run(session: &Session, args: &SsoArgs) -> Result<(), Failure
         ..Default::default()
     };
     let user_before_change = super::users::get_user(session, name).await?;
-    let response = match session.client.link_sso(request).await {
-        // Older coordinators have only `SetSso`, which lets any account with a matching name sign
-        // in as the user. Fall back to it only for a user who already has single sign-on.
-        Err(ClientError::Refused(refusal))
-            if refusal.status == UNIMPLEMENTED
-                && args.subject.is_none()
-                && user_before_change.sso() != SSO_OFF =>
-        {
-            set_role_source(session, name, role_source).await?;
-            print_message(&format!("{name} has single sign-on, and {roles_note}"));
-            print_message(
-                "warning: these coordinators let a name claim a user who has not signed in yet; \
-                 upgrade them",
-            );
-            return Ok(());
-        }
-        result => result?,
-    };
+    let response = session.client.link_sso(request).await?;
     if response.token.is_some() {
         session.print_item(&view::sso::link_item(&response))?;
         print_message(&format!(

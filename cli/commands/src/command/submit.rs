@@ -164,11 +164,9 @@ pub(crate) async fn plan(
         &response.warnings,
         args.strict,
     )?;
-    let old_coordinators_error =
-        || Error::invalid("the coordinators cannot plan a job", "upgrade them to 0.9.0 or later");
     session.print_item(&view::start::plan_command_item(
         prepared.spec.name(),
-        response.plan.ok_or_else(old_coordinators_error)?,
+        response.plan.ok_or(yard_client::ClientError::Incomplete("plan"))?,
     ))?;
     if prepared.spec.array.is_some() || prepared.spec.sweep.is_some() {
         print_message(

@@ -178,7 +178,7 @@ async fn set_access(
         for warning in access::role_change_warnings(name, &old_user.grants, &grants, &scopes) {
             print_message(&format!("warning: {warning}"));
         }
-        owned_jobs::hold_unauthorized_jobs(session, name, &grants).await?;
+        owned_jobs::note_unauthorized_jobs(session, name, &grants).await?;
     }
     warn_about_unix_account(session, name).await;
     Ok(())
@@ -250,7 +250,7 @@ async fn set_disabled(session: &Session, name: &str, disabled: bool) -> Result<(
     if disabled {
         print_message(&format!("user {name} disabled"));
         let no_grants = &[];
-        return owned_jobs::hold_unauthorized_jobs(session, name, no_grants).await;
+        return owned_jobs::note_unauthorized_jobs(session, name, no_grants).await;
     }
     print_message(&format!(
         "user {name} enabled; create a login token with `yard user invite {name}`"

@@ -110,16 +110,7 @@ async fn rotation_notes(
     secret: &str,
 ) -> Result<Vec<String>, Failure> {
     let volumes = list_volumes(session, workspace).await?;
-    let no_nodes = &[];
-    let notes = view::volume::secret_rotation_notes(&volumes, no_nodes, secret);
-    // Most secrets belong to no mounted volume. For those, skip listing the nodes, which is slow in
-    // a large cluster.
-    if notes.is_empty() {
-        return Ok(notes);
-    }
-    let all_pools = "";
-    let nodes = super::nodes::list_nodes(&session.client, all_pools).await;
-    Ok(nodes.map_or(notes, |nodes| view::volume::secret_rotation_notes(&volumes, &nodes, secret)))
+    Ok(view::volume::secret_rotation_notes(&volumes, secret))
 }
 
 async fn list_volumes(session: &Session, workspace: &str) -> Result<Vec<v1::Volume>, Failure> {
@@ -142,16 +133,13 @@ fn definition_json(args: &VolumeArgs) -> Result<String, Failure> {
         };
         options.insert(name.into(), Value::String(value.into()));
     }
-    let mut fields = json!({
+    let fields = json!({
         "kind": args.kind,
         "source": args.source,
         "options": options,
         "secret": args.secret,
         "read_only": args.read_only,
+        "public": args.public,
     });
-    // Older coordinators do not know this field, so send it only if it is set.
-    if args.public {
-        fields["public"] = json!(true);
-    }
     Ok(fields.to_string())
 }

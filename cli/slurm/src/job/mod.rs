@@ -7,7 +7,7 @@
 //! - `task` starts a task that needs its own command or environment, on any node of the job.
 //! - `affinity` binds such a task to CPUs.
 //! - `time_limit` sends the signal of `--signal`.
-//! - `user_key` encrypts exported variables for clusters without personal secrets.
+//! - `user_key` decrypts exported variables that a stored job has encrypted with a key file.
 //! - `visibility` hides the CPUs and GPUs that a job has not requested.
 //! - `directory_id` detects output files that the submitter cannot see.
 
@@ -21,12 +21,12 @@ mod output;
 mod payload;
 pub(crate) mod task;
 mod time_limit;
-pub(crate) mod user_key;
+mod user_key;
 mod visibility;
 
 pub(crate) use directory_id::DirectoryId;
 pub(crate) use output::open_output_file;
-pub(crate) use payload::{ENCRYPTED_ENVIRONMENT_VARIABLE, ENVIRONMENT_VARIABLE, Payload, Settings};
+pub(crate) use payload::{ENVIRONMENT_VARIABLE, Payload, Settings};
 pub(crate) use visibility::Visibility;
 
 use crate::failure::Failure;
@@ -53,8 +53,7 @@ const PID_FILE: &str = "pid";
 pub(crate) enum Action {
     /// Runs the job.
     Run,
-    /// Runs a job with `checkpoint`. An older agent would run `srun` as `yard` in such a job, so it
-    /// must fail on this action instead.
+    /// Runs a job with `checkpoint`.
     RunWithCheckpoint,
     /// Keeps a job without a script alive while its client, `salloc` or `srun`, is connected. Then
     /// makes the job exit.

@@ -17,7 +17,7 @@ const SCRIPT_VARIABLE: &str = "BATCH_SCRIPT";
 /// Replaces [`SCRIPT_VARIABLE`] for a script that is not UTF-8.
 const ENCODED_SCRIPT_VARIABLE: &str = "BATCH_SCRIPT_BASE64";
 pub(crate) const ENVIRONMENT_VARIABLE: &str = "BATCH_ENV";
-pub(crate) const ENCRYPTED_ENVIRONMENT_VARIABLE: &str = "BATCH_ENCRYPTED_ENV";
+const ENCRYPTED_ENVIRONMENT_VARIABLE: &str = "BATCH_ENCRYPTED_ENV";
 /// The longest value of a variable. Linux allows 128 KiB, and both the script and the environment
 /// must fit into the 256 KiB of a job spec.
 const VALUE_BYTES_MAX: usize = 120 * 1024;

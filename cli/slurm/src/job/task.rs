@@ -1,9 +1,6 @@
 //! Starts a task for which the step's own settings do not suffice: a node gives all tasks of a step
 //! one command and the same CPUs, and always sets `CUDA_VISIBLE_DEVICES`. The task's command then
 //! replaces this process.
-//!
-//! Older agents lack this action, so a step that can run without it uses it only if
-//! [`is_supported`].
 
 use super::affinity::TaskBinding;
 use crate::failure::Failure;
@@ -16,9 +13,7 @@ use yard_steps::protocol::{Grant, JobInfo};
 
 /// The action of the sub-program that calls [`exec`].
 pub(super) const ACTION: &str = "task";
-/// The major and minor version of the first agent with that action.
-const FIRST_VERSION: (u32, u32) = (0, 25);
-/// Set in a job's `env` if all of its possible nodes had the action at submission.
+/// Set in every job's `env`. Without it, the `srun` of a 0.26.0 agent does not bind tasks.
 pub(crate) const SUPPORT_VARIABLE: &str = "BATCH_HAS_TASK_ACTION";
 /// The variable with a [`TaskStart`], as JSON. The task does not get it.
 const START_VARIABLE: &str = "BATCH_TASK_START";
@@ -42,20 +37,6 @@ struct TaskStart {
     command: Option<Vec<String>>,
     unsets_gpu_list: bool,
     binding: Option<TaskBinding>,
-}
-
-/// Whether agents of these versions all have the action. Without any agent, that is unknown.
-pub(crate) fn is_supported_by(agent_versions: &[&str]) -> bool {
-    let parse = |version: &str| {
-        let mut numbers = version.split('.').map(|number| number.parse::<u32>().ok());
-        Some((numbers.next()??, numbers.next()??))
-    };
-    agent_versions.iter().map(|version| parse(version)).min().flatten() >= Some(FIRST_VERSION)
-}
-
-/// Whether the job's nodes are known to have the action.
-pub(crate) fn is_supported(job: &JobInfo) -> bool {
-    job.node_variables.contains_key(SUPPORT_VARIABLE)
 }
 
 /// Makes the tasks of a step start through [`exec`], if that is needed.
@@ -115,14 +96,6 @@ fn lists_all_gpus(list: &str, gpu_count: usize) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn the_action_is_used_only_if_every_agent_is_known_to_have_it() {
-        assert!(is_supported_by(&["0.25.0", "0.100.1", "1.0.0"]));
-        for versions in [&["0.25.0", "0.24.1"][..], &["0.9.0"], &["0.25.0", ""], &[]] {
-            assert!(!is_supported_by(versions), "{versions:?}");
-        }
-    }
 
     #[test]
     fn a_list_that_hides_a_gpu_is_kept() {

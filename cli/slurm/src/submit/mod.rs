@@ -30,7 +30,6 @@ use crate::program::Program;
 use crate::session::{Inventory, Session};
 use crate::syntax::memory::{MIB_BYTES, format_mib};
 use layout::{LayoutError, NodeSize};
-use yard_present::view;
 use yard_proto::v1;
 
 /// Slurm's reason for a job that fits no node.
@@ -109,10 +108,7 @@ pub(crate) async fn submit(
     let resolved_job =
         spec::ResolvedJob { name, queue: &queue.name, resources, placement, layout, dependencies };
     let (mut job_file, description) = spec::build(session, options, &resolved_job, script)?;
-    let versions = inventory.nodes_of(queue).map(|node| node.agent_version.as_str());
-    if task::is_supported_by(&Vec::from_iter(versions)) {
-        job_file["env"][task::SUPPORT_VARIABLE] = "1".into();
-    }
+    job_file["env"][task::SUPPORT_VARIABLE] = "1".into();
     let request = v1::SubmitRequest {
         workspace: options.text("account").unwrap_or_default().into(),
         format: v1::SpecFormat::Json.into(),
@@ -120,7 +116,7 @@ pub(crate) async fn submit(
         dry_run: options.has("test-only"),
         ..v1::SubmitRequest::default()
     };
-    let response = request::send(session, request, job_file, &description.name).await?;
+    let response = request::send(session, request, job_file).await?;
     for warning in &response.warnings {
         program.warn(&yard_common::Diagnostic::from(warning).to_string());
     }

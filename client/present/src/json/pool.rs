@@ -26,10 +26,10 @@ pub struct Pool {
     /// default.
     pub fence_ms: Option<u64>,
     /// `lease_ms`, or else the default for the cluster's size. A coordinator grants no lease longer
-    /// than its own setting `longest_lease_ms`. Null if the coordinator is too old to report it.
+    /// than its own setting `longest_lease_ms`.
     pub effective_lease_ms: Option<u64>,
     /// The fence time in effect: `fence_ms` or the default, but at least three times the longest
-    /// lease of any pool. Null if the coordinator is too old to report it.
+    /// lease of any pool.
     pub effective_fence_ms: Option<u64>,
     /// The default isolation class of its jobs.
     pub isolation: Option<String>,

@@ -8,8 +8,7 @@ use yard_proto::v1;
 #[must_use]
 pub fn notes(status: &v1::StatusResponse) -> Vec<String> {
     let Some(backups) = &status.backups else {
-        let note = "note: did not check backups: this needs a cluster-wide role, and a leader of \
-                    version 0.21.0 or later";
+        let note = "note: did not check backups: this needs a cluster-wide role, and a leader";
         return vec![note.into()];
     };
     let mut notes = vec![match describe_last(status) {

@@ -5,7 +5,6 @@ use crate::output::{Format, Listing, Row, column};
 use crate::text;
 use std::collections::BTreeMap;
 use yard_common::heartbeat;
-use yard_common::limits::LEASE_MS_DEFAULT;
 use yard_proto::v1;
 
 /// The largest clock difference between the client and the coordinator that is not reported.
@@ -108,46 +107,26 @@ pub fn cluster_findings(status: &v1::StatusResponse, now_wall_ms: u64) -> Vec<Fi
     findings
 }
 
-/// The feature level from which the default lease grows with the number of nodes.
-const FLEET_LEASES_FEATURE_LEVEL: u32 = 24;
-
 /// Notes about pools whose lease is short for the size of the cluster. They are not findings: with
 /// enough CPU on the coordinators, a short lease is a valid way to detect failures sooner.
-pub fn short_lease_notes(pools: &[v1::Pool], feature_level: u32) -> Vec<String> {
+pub fn short_lease_notes(pools: &[v1::Pool]) -> Vec<String> {
     let node_count = pools.iter().map(|pool| pool.nodes as usize).sum();
     let Some(recommended_ms) = heartbeat::recommended_lease_ms(node_count) else {
         return Vec::new();
     };
-    let does_default_grow = feature_level >= FLEET_LEASES_FEATURE_LEVEL;
-    let default_ms = if does_default_grow { recommended_ms } else { LEASE_MS_DEFAULT };
     let note_for = |pool: &v1::Pool| {
-        // 0 selects the default lease.
-        let configured_ms = pool.settings.as_ref().map_or(0, |settings| settings.lease_ms);
-        let lease_ms = if configured_ms == 0 { default_ms } else { configured_ms };
-        if pool.nodes == 0 || lease_ms >= recommended_ms {
-            return None;
-        }
+        // 0 selects the default lease, which is the recommended one.
+        let lease_ms = pool.settings.as_ref().map_or(0, |settings| settings.lease_ms);
         let name = &pool.name;
-        let mut commands = Vec::new();
-        if !does_default_grow {
-            commands.push("yard cluster raise-level".to_string());
-        }
-        if configured_ms != 0 {
-            commands.push(format!("yard pool set {name} --lease 0s"));
-        }
-        let upgrade_step = if does_default_grow {
-            String::new()
-        } else {
-            format!("upgrade to a version with feature level {FLEET_LEASES_FEATURE_LEVEL}, and ")
-        };
-        Some(format!(
-            "note: pool {name} has a lease of {}, which is short for a cluster of {node_count} \
-             nodes, so its heartbeats may overload the coordinators. For a lease that follows the \
-             cluster's size (now {}), {upgrade_step}run: {}",
-            text::duration(lease_ms),
-            text::duration(recommended_ms),
-            commands.join(" && ")
-        ))
+        (pool.nodes > 0 && (1..recommended_ms).contains(&lease_ms)).then(|| {
+            format!(
+                "note: pool {name} has a lease of {}, which is short for a cluster of {node_count} \
+                 nodes, so its heartbeats may overload the coordinators. For a lease that follows \
+                 the cluster's size (now {}), run: yard pool set {name} --lease 0s",
+                text::duration(lease_ms),
+                text::duration(recommended_ms),
+            )
+        })
     };
     pools.iter().filter_map(note_for).take(FINDINGS_PER_KIND_MAX).collect()
 }
@@ -173,26 +152,17 @@ pub fn reservation_findings(reservations: &[v1::Reservation]) -> Vec<Finding> {
     reservations.iter().filter_map(finding_for).take(FINDINGS_PER_KIND_MAX).collect()
 }
 
-/// The feature level that `yard scheduler set --recommended-rules` needs.
-const RECOMMENDED_RULES_FEATURE_LEVEL: u32 = 22;
-
 /// Notes about the rules of queues and about guarantees. They are not findings: a cluster works
 /// without the rules, and it is normal for a cluster that scales to zero to have fewer GPUs than it
 /// guarantees.
-pub fn scheduling_notes(scheduling: &v1::GetSchedulingResponse, feature_level: u32) -> Vec<String> {
+pub fn scheduling_notes(scheduling: &v1::GetSchedulingResponse) -> Vec<String> {
     let mut notes: Vec<String> =
         scheduling.warnings.iter().map(|warning| format!("note: {warning}")).collect();
     if scheduling.recommended_rules == Some(false) {
-        let advice = if feature_level < RECOMMENDED_RULES_FEATURE_LEVEL {
-            format!("Once the cluster is at feature level {RECOMMENDED_RULES_FEATURE_LEVEL}, run")
-        } else {
-            "Run".to_string()
-        };
-        notes.push(format!(
-            "note: the recommended queue rules are off, so a job's settings can defeat \
-             preemption, guarantees and time limits. {advice}: yard scheduler set \
-             --recommended-rules"
-        ));
+        let note = "note: the recommended queue rules are off, so a job's settings can defeat \
+                    preemption, guarantees and time limits. Run: yard scheduler set \
+                    --recommended-rules";
+        notes.push(note.into());
     }
     notes
 }
@@ -396,13 +366,12 @@ mod tests {
 
     #[test]
     fn rules_are_recommended_only_if_the_coordinator_reports_that_they_are_off() {
-        let notes = |recommended_rules, feature_level| {
+        let notes = |recommended_rules| {
             let scheduling = v1::GetSchedulingResponse { recommended_rules, ..Default::default() };
-            scheduling_notes(&scheduling, feature_level)
+            scheduling_notes(&scheduling)
         };
-        assert!(notes(Some(false), 21)[0].contains("at feature level 22, run: yard"));
-        assert!(notes(Some(false), 22)[0].ends_with("Run: yard scheduler set --recommended-rules"));
-        assert!(notes(Some(true), 22).is_empty() && notes(None, 22).is_empty());
+        assert!(notes(Some(false))[0].ends_with("Run: yard scheduler set --recommended-rules"));
+        assert!(notes(Some(true)).is_empty() && notes(None).is_empty());
     }
 
     #[test]
@@ -436,28 +405,17 @@ mod tests {
     #[test]
     fn a_large_cluster_gets_a_note_for_each_used_pool_with_a_short_lease() {
         let small_cluster = [pool_with_lease("small", 1_000, 1_000)];
-        assert!(short_lease_notes(&small_cluster, FLEET_LEASES_FEATURE_LEVEL).is_empty());
+        assert!(short_lease_notes(&small_cluster).is_empty());
         let large_cluster = [
             pool_with_lease("a", 600, 3_000),
             pool_with_lease("b", 600, 8_000),
             pool_with_lease("default", 600, 0),
             pool_with_lease("empty", 0, 3_000),
         ];
-        let notes = short_lease_notes(&large_cluster, FLEET_LEASES_FEATURE_LEVEL);
+        let notes = short_lease_notes(&large_cluster);
         let [note] = notes.as_slice() else { panic!("{notes:?}") };
         assert!(note.contains("lease of 3s, which is short for a cluster of 1800 nodes"), "{note}");
         assert!(note.ends_with("(now 8s), run: yard pool set a --lease 0s"), "{note}");
-    }
-
-    #[test]
-    fn a_large_cluster_whose_default_lease_does_not_grow_is_advised_to_raise_its_level() {
-        let pools = [pool_with_lease("default", 900, 0), pool_with_lease("a", 900, 4_000)];
-        let notes = short_lease_notes(&pools, FLEET_LEASES_FEATURE_LEVEL - 1);
-        let [default_note, configured_note] = notes.as_slice() else { panic!("{notes:?}") };
-        assert!(default_note.contains("pool default has a lease of 3s"), "{default_note}");
-        assert!(default_note.ends_with("run: yard cluster raise-level"), "{default_note}");
-        let both_commands = "run: yard cluster raise-level && yard pool set a --lease 0s";
-        assert!(configured_note.ends_with(both_commands), "{configured_note}");
     }
 
     #[test]

@@ -34,9 +34,6 @@ pub struct Failure {
     pub next: NextAction,
     /// Whether the job runs in an image.
     pub has_image: bool,
-    /// The version of the node's agent, if the job has an image and the agent is too old to support
-    /// images fully. [`Failure::old_agent_note`] names the limitations.
-    pub old_image_agent: Option<String>,
     /// Set if the job uses its pool's default image, and the node could not use that image.
     pub pool_image: Option<PoolImage>,
     /// The network restrictions of the node's pool.
@@ -191,27 +188,6 @@ impl Failure {
             Program::Launcher(name) => name,
             Program::Command(name) => name.as_str(),
         })
-    }
-
-    /// A note if the job may have failed because of an old agent, rather than by its own fault.
-    pub fn old_agent_note(&self) -> Option<String> {
-        let version = self.old_image_agent.as_ref()?;
-        let limitation = match self.cause {
-            ExitCause::Exited(_)
-            | ExitCause::StartFailed(_)
-            | ExitCause::PrepareFailed(PrepareStep::Workdir) => {
-                "gives jobs no access to the private files of an image's USER"
-            }
-            ExitCause::PrepareFailed(PrepareStep::ImageRefused) => {
-                "does not retry after expired registry credentials, or if only this node lacks an \
-                 image's path"
-            }
-            _ => return None,
-        };
-        Some(format!(
-            "the node's agent ({version}) {limitation}; if that is the cause, ask an operator to \
-             upgrade the agent"
-        ))
     }
 
     /// What to try; empty if there is no advice.
@@ -380,7 +356,6 @@ mod tests {
             owner: "ada".into(),
             next: NextAction::Retry,
             has_image: false,
-            old_image_agent: None,
             pool_image: None,
             networks: None,
             program: Some(Program::Launcher("mpirun")),
@@ -404,19 +379,6 @@ mod tests {
                 .contains("base:7, is the default image of pool gpu")
         );
         assert!(pool_image_failure.hint().contains("yard pool set gpu --image"));
-    }
-
-    #[test]
-    fn an_old_agent_is_named_for_the_failures_that_it_can_cause() {
-        let note_for = |step| {
-            let failure = failure(ExitCause::PrepareFailed(step));
-            Failure { old_image_agent: Some("0.4.0".into()), ..failure }.old_agent_note()
-        };
-        assert!(note_for(PrepareStep::Workdir).unwrap().contains("(0.4.0) gives jobs no access"));
-        assert!(
-            note_for(PrepareStep::ImageRefused).unwrap().contains("expired registry credentials")
-        );
-        assert_eq!(note_for(PrepareStep::Secret), None);
     }
 
     #[test]

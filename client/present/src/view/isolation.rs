@@ -8,9 +8,6 @@ use serde_json::Value;
 use yard_common::egress::Policy;
 use yard_proto::v1;
 
-const OLD_COORDINATOR_NOTE: &str = "note: cannot check whether a long lease extends a fence time: \
-                                    the coordinator is too old to report it";
-
 /// Describes an isolation class (`fenced`, `strict` or `tolerant`) with its time limit. `class` is
 /// its number in the API. `partition_time_limit_ms` is how long ranks may keep running on a
 /// partitioned node. Returns `None` if that is 0, which means that the cluster did not report a
@@ -45,13 +42,12 @@ pub fn pool_lines(pool: &v1::Pool) -> String {
 }
 
 /// A warning for each pool whose fence time is longer than its setting, followed by a note that
-/// names the cause: the pool with the longest lease. If the coordinator is too old to report
-/// effective leases, the only message is a note that says so.
+/// names the cause: the pool with the longest lease.
 pub fn fence_time_messages(pools: &[v1::Pool]) -> Vec<String> {
     let longest_lease =
         pools.iter().filter_map(|pool| Some((pool.effective_lease_ms?, &pool.name))).max();
     let Some((lease_ms, pool_name)) = longest_lease else {
-        return vec![OLD_COORDINATOR_NOTE.to_string()];
+        return Vec::new();
     };
     let mut messages: Vec<String> = pools.iter().filter_map(extended_fence_warning).collect();
     if !messages.is_empty() {

@@ -6,7 +6,6 @@ use crate::text::NONE;
 use serde_json::Value;
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
-use yard_common::log_labels::BATCH_WARNING_PREFIX;
 use yard_proto::v1::{MetricPoint, MetricSeries, MetricValue, MetricsWarning, TaskMetrics};
 
 /// The number of metric columns that a table shows without `-o wide`.
@@ -192,7 +191,7 @@ pub fn warnings<'a>(tasks: impl IntoIterator<Item = &'a TaskMetrics>) -> Vec<Str
     let mut tasks_by_warning = BTreeMap::<(String, bool), Vec<_>>::new();
     let mut task_count = 0;
     for task in tasks {
-        for MetricsWarning { text, is_about_batch } in classified_warnings(task) {
+        for MetricsWarning { text, is_about_batch } in task.classified_warnings.clone() {
             tasks_by_warning.entry((text, is_about_batch)).or_default().push(task);
         }
         task_count += 1;
@@ -213,33 +212,17 @@ pub fn warnings<'a>(tasks: impl IntoIterator<Item = &'a TaskMetrics>) -> Vec<Str
     tasks_by_warning.into_iter().take(WARNINGS_SHOWN_MAX).map(warning_line).collect()
 }
 
-/// A task's warnings, each with whether it is about batch scoring. If the coordinator did not send
-/// that flag, it is derived from the text.
-fn classified_warnings(task: &TaskMetrics) -> Vec<MetricsWarning> {
-    if task.classified_warnings.is_empty() {
-        task.warnings.iter().map(|text| parse_warning_of_older_coordinator(text)).collect()
-    } else {
-        task.classified_warnings.clone()
-    }
-}
-
-/// Coordinators before 0.12.1 send only a warning's text.
-fn parse_warning_of_older_coordinator(text: &str) -> MetricsWarning {
-    MetricsWarning { text: text.into(), is_about_batch: text.starts_with(BATCH_WARNING_PREFIX) }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
     fn warnings_get_the_metrics_prefix_unless_they_are_about_batch_scoring() {
-        let texts = vec!["batch: slow".into(), "no step".into()];
-        let mut task = TaskMetrics { warnings: texts, ..Default::default() };
+        let warning =
+            |text: &str, is_about_batch| MetricsWarning { text: text.into(), is_about_batch };
+        let classified_warnings = vec![warning("batch: slow", true), warning("no step", false)];
+        let task = TaskMetrics { classified_warnings, ..Default::default() };
         assert_eq!(warnings([&task]), ["batch: slow", "metrics: no step"]);
-        task.classified_warnings =
-            vec![MetricsWarning { text: "slow".into(), is_about_batch: true }];
-        assert_eq!(warnings([&task]), ["slow"]);
     }
 
     #[test]

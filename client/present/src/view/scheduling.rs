@@ -95,13 +95,8 @@ pub fn fair_share_listing(fair_shares: &[v1::FairShare]) -> Listing {
     let highest_usage = fair_shares.iter().filter_map(usage_per_weight).max().unwrap_or(0).max(1);
     let or_dash = |text: String| if text.is_empty() { NONE.into() } else { text };
     let to_row = |fair_share: &v1::FairShare| {
-        // `guarantee` is absent for a user, and from coordinators before 0.17.0, which send only
-        // the guaranteed GPUs and CPUs.
-        let guarantee = fair_share.guarantee.clone().unwrap_or_else(|| v1::Guarantee {
-            gpu_parts: fair_share.guaranteed_gpu_parts,
-            cpu_milli: fair_share.guaranteed_cpu_milli,
-            ..Default::default()
-        });
+        // `guarantee` is absent for a user.
+        let guarantee = fair_share.guarantee.clone().unwrap_or_default();
         let charged = fair_share.guarantee.as_ref().map(charged_amounts).unwrap_or_default();
         let running_usage = fair_share.running_milli as f64 / 1e3;
         let average_usage = fair_share.average_milli as f64 / 1e3;
@@ -203,8 +198,7 @@ pub fn reservation_warnings(reservation: &v1::Reservation) -> impl Iterator<Item
         format!("reservation {name} has only {reserved_count} of {requested_count} nodes")
     });
     let describe_job = |job_id: &u64| {
-        // `stops` says when each job is preempted. Coordinators before 0.17.0 leave it empty; the
-        // text then names the start of the reservation instead.
+        // `stops` says when each job is preempted.
         match reservation.stops.iter().find(|stop| stop.job_id == *job_id).map(|stop| stop.in_ms) {
             None => format!("job {job_id} at its start"),
             Some(0..1_000) => format!("job {job_id} now"),

@@ -49,8 +49,8 @@ pub fn link_item(response: &LinkSsoResponse) -> Item {
 /// Why the single-use URL or the linked account cannot be used at present; `None` if it can.
 pub fn portal_warning(response: &LinkSsoResponse) -> Option<String> {
     if response.portal_issuer.is_empty() {
-        let text = "no portal of version 0.11.0 or later with single sign-on is connected; start \
-                    one, and open the link or paste its token on the sign-in page";
+        let text = "no portal with single sign-on is connected; start one, and open the link or \
+                    paste its token on the sign-in page";
         return response.token.as_ref().map(|_| text.into());
     }
     let (issuer, _) = response.sso_subject.split_once(' ')?;

@@ -39,8 +39,8 @@ fn timeline_events(job: &v1::Job, attempts: &[v1::Attempt]) -> Vec<TimelineEvent
     for attempt in shown_attempts(attempts) {
         let label = attempt_label(job, attempt);
         if let Some(cluster_ms) = attempt.granted_cluster_ms {
-            // `granted` is when the attempt was placed. Older coordinators send only its cluster
-            // time, so the wall time is then estimated from that of the submission.
+            // `granted` is when the attempt was placed. Some attempts have only its cluster time,
+            // and their wall time is estimated from that of the submission.
             let since_submit_ms = cluster_ms.saturating_sub(submitted_at.cluster_ms);
             let wall_ms = submitted_at.wall_ms.saturating_add(since_submit_ms);
             let at = attempt.granted.unwrap_or(v1::Stamp { cluster_ms, wall_ms });

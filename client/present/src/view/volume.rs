@@ -4,7 +4,6 @@
 use crate::json::{self, to_value};
 use crate::output::{Format, Item};
 use serde_json::Value;
-use yard_common::capability::parse_version;
 use yard_common::format_duration;
 use yard_common::spec::volume::kinds::Abilities;
 use yard_common::spec::volume::{VolumeKind, bucket};
@@ -12,10 +11,6 @@ use yard_proto::v1;
 
 /// The time from closing a small file until it is uploaded to its bucket.
 const UPLOAD_DELAY_S: u32 = 2;
-/// The first version whose agents pass a rotated key to running mounts.
-const KEY_ROTATION_MIN_VERSION: [u32; 3] = [0, 5, 0];
-/// The maximum number of nodes with an older agent that one warning names.
-const OLD_NODES_MAX: usize = 16;
 
 /// A volume as `yard mount show` prints it.
 pub fn details(volume: &v1::Volume) -> Item {
@@ -46,11 +41,7 @@ pub fn details(volume: &v1::Volume) -> Item {
 
 /// The effect of a new value of `secret` on running jobs: a paragraph for each mounted volume that
 /// uses it.
-pub fn secret_rotation_notes(
-    volumes: &[v1::Volume],
-    nodes: &[v1::Node],
-    secret: &str,
-) -> Vec<String> {
+pub fn secret_rotation_notes(volumes: &[v1::Volume], secret: &str) -> Vec<String> {
     let note_for_volume = |volume: &v1::Volume| {
         let definition: Value = serde_json::from_str(&volume.definition).ok()?;
         let mounted_by =
@@ -72,12 +63,9 @@ pub fn secret_rotation_notes(
                 }
                 _ => "Running mounts keep the old key",
             };
-        let old_agents_note = jobs_on_old_agents(volume, nodes).map_or(String::new(), |list| {
-            format!("Agents before 0.5.0 keep the old key, and do not report that: {list}.\n  ")
-        });
         Some(format!(
             "warning: volume {} uses this secret, and is mounted by {mounted_by}.\n  {effect}.\n  \
-             {old_agents_note}Keep the old key valid until `yard logs` confirms the switch for \
+             Keep the old key valid until `yard logs` confirms the switch for \
              each job, or writes may be lost.\n  To restart a job with the new key: yard requeue \
              JOB",
             volume.name
@@ -96,36 +84,6 @@ pub fn mounting_jobs_and_pools(volume: &v1::Volume) -> Option<String> {
     );
     descriptions.extend(volume.pools.iter().map(|pool| format!("the jobs of pool {pool}")));
     (!descriptions.is_empty()).then(|| descriptions.join(", "))
-}
-
-/// Lists the jobs that may mount a volume on nodes whose agents cannot rotate keys; `None` if there
-/// are no such jobs.
-fn jobs_on_old_agents(volume: &v1::Volume, nodes: &[v1::Node]) -> Option<String> {
-    let listed_job_ids = &volume.running_job_ids;
-    let has_unlisted_jobs = u64::from(volume.running_jobs) > listed_job_ids.len() as u64;
-    let describe_node_jobs = |node: &v1::Node| {
-        if parse_version(&node.agent_version)? >= KEY_ROTATION_MIN_VERSION
-            || node.job_ids.is_empty()
-        {
-            return None;
-        }
-        let jobs = node.job_ids.iter().filter(|id| listed_job_ids.contains(id));
-        let jobs: Vec<String> = jobs.map(|id| format!("job {id}")).collect();
-        let may_have_unlisted_jobs = has_unlisted_jobs || volume.pools.contains(&node.pool);
-        if may_have_unlisted_jobs && jobs.len() < node.job_ids.len() {
-            Some(format!("any job on {}", node.name))
-        } else {
-            (!jobs.is_empty()).then(|| format!("{} on {}", jobs.join(", "), node.name))
-        }
-    };
-    let mut descriptions: Vec<String> = nodes.iter().filter_map(describe_node_jobs).collect();
-    let omitted_count = descriptions.len().saturating_sub(OLD_NODES_MAX);
-    descriptions.truncate(OLD_NODES_MAX);
-    descriptions.extend(
-        (omitted_count > 0)
-            .then(|| format!("jobs on {omitted_count} more nodes (see `yard doctor`)")),
-    );
-    (!descriptions.is_empty()).then(|| descriptions.join("; "))
 }
 
 /// The file operations that a volume supports, given the volume as JSON. `None` if they are not
@@ -186,10 +144,10 @@ mod tests {
     fn rotation_note_names_the_running_jobs_of_volumes_with_that_secret() {
         let gcs = json!({"kind": "gcs", "secret": "key"});
         let volumes = [volume(gcs.clone(), 5), volume(gcs, 0)];
-        let notes = secret_rotation_notes(&volumes, &[], "key");
+        let notes = secret_rotation_notes(&volumes, "key");
         assert_eq!(notes.len(), 1);
         assert!(notes[0].contains("job 1, job 2, 3 other jobs.\n  Running mounts keep the old"));
-        assert_eq!(secret_rotation_notes(&volumes, &[], "other"), [""; 0]);
+        assert_eq!(secret_rotation_notes(&volumes, "other"), [""; 0]);
     }
 
     #[test]
@@ -199,23 +157,5 @@ mod tests {
         assert_eq!(delay_s(json!({"kind": "s3", "read_only": true})), Some(302));
         assert_eq!(delay_s(json!({"kind": "gcs", "options": {"cache_time": "1h"}})), Some(3_602));
         assert_eq!(delay_s(json!({"kind": "nfs", "read_only": true})), Some(60));
-    }
-
-    #[test]
-    fn rotation_note_names_the_jobs_on_agents_that_cannot_rotate_keys() {
-        let node = |name: &str, version: &str, job: u64| v1::Node {
-            name: name.into(),
-            agent_version: version.into(),
-            job_ids: vec![job],
-            ..v1::Node::default()
-        };
-        let nodes = [node("n1", "0.5.0", 1), node("n2", "0.4.0", 2), node("n3", "0.4.0", 9)];
-        let note = |running_jobs: u32| {
-            let volumes = [volume(json!({"kind": "s3", "secret": "key"}), running_jobs)];
-            secret_rotation_notes(&volumes, &nodes, "key").remove(0)
-        };
-        assert!(!note(1).contains("before 0.5.0"), "{}", note(1));
-        assert!(note(2).contains("do not report that: job 2 on n2.\n"), "{}", note(2));
-        assert!(note(3).contains(": job 2 on n2; any job on n3.\n"), "{}", note(3));
     }
 }

@@ -20,7 +20,6 @@ pub use select::Excluded;
 
 use crate::cluster::Cluster;
 use crate::error::{Error, ErrorKind, format_error_chain};
-use crate::feature_level::explain_refusal;
 use crate::notice::Notice;
 use std::collections::HashSet;
 use std::io::{self, Write};
@@ -66,22 +65,10 @@ pub async fn submit(
         }
         match cluster.client.submit(request.clone()).await {
             Err(error) if is_bundle_missing(&error) => upload_with_retries(cluster, bundle).await?,
-            result => return explain_error(cluster, &request, result).await,
+            result => return Ok(result?),
         }
     }
-    let result = cluster.client.submit(request.clone()).await;
-    explain_error(cluster, &request, result).await
-}
-
-async fn explain_error(
-    cluster: &Cluster,
-    request: &v1::SubmitRequest,
-    result: Result<v1::SubmitResponse, ClientError>,
-) -> Result<v1::SubmitResponse, Error> {
-    match result {
-        Ok(response) => Ok(response),
-        Err(error) => Err(explain_refusal(cluster, &request.spec, error.into()).await),
-    }
+    Ok(cluster.client.submit(request).await?)
 }
 
 async fn upload_with_retries(cluster: &Cluster, bundle: &Arc<CodeBundle>) -> Result<(), Error> {

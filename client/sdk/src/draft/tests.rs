@@ -275,6 +275,22 @@ fn relative_workdir_is_made_absolute_and_windows_paths_are_refused() {
 }
 
 #[test]
+fn only_the_submitters_own_values_are_exempt_from_the_check_of_variables() {
+    let mut context = SubmitContext::in_directory("/nowhere/ann");
+    context.variables = vec![("OWN".into(), "~/$A".into()), ("OTHER".into(), "/b".into())];
+    let check = |env: &str| {
+        let text = format!("command: x\nenv: {{{env}}}");
+        let source = job_source(Some("a.yaml"), &[]);
+        let job = build_unchecked_job(&source, Some(text.as_bytes()), panic_on_parameter_file);
+        job.unwrap().apply_submit_context(context.clone()).unwrap().check()
+    };
+    let prepared = check("OWN: ~/$A").unwrap();
+    assert!(spec_json(&prepared).contains(r#""OWN":"~/$A""#) && prepared.warnings.is_empty());
+    let error = check("OWN: ~/$A, OTHER: ~/b").unwrap_err();
+    assert_eq!(error.problems[0].message, "~ and variables are not replaced in env: OTHER");
+}
+
+#[test]
 fn inherited_variables_are_sent_as_ordinary_env_entries() {
     let shell_variables = [("LANG", "C"), ("LR", "1"), ("PATH", "~/own"), ("PYTHONPATH", "/lib")];
     let variables =

@@ -2,7 +2,7 @@
 
 use super::checkpoint::{self, CHECKPOINT_TRIES_MAX};
 use crate::cluster::Cluster;
-use crate::error::{Error, ErrorKind, format_error_chain};
+use crate::error::{Error, ErrorKind};
 use bytes::Bytes;
 use futures_util::stream::{self, LocalBoxStream};
 use futures_util::{Stream, StreamExt};
@@ -11,8 +11,8 @@ use yard_common::checkpoint_name::CheckpointName;
 use yard_present::text;
 use yard_proto::v1;
 use yard_runtime::download::{
-    DownloadError, DownloadProgress, FileContent, FileContents, FileRequest, ListingPage,
-    LocatedEntry, RemoteDirectory, RemoteEntryKind, RemoteError, join_relative, locate,
+    DownloadProgress, FileContent, FileContents, FileRequest, ListingPage, LocatedEntry,
+    RemoteDirectory, RemoteEntryKind, join_relative, locate,
 };
 
 /// The entries of an attempt's log directory that hold its outputs and the node's record of them.

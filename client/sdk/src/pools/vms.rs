@@ -5,7 +5,6 @@ use crate::cluster::Cluster;
 use crate::error::Error;
 use std::time::Duration;
 use tokio::time::sleep;
-use yard_client::ClientError;
 use yard_present::view::doctor::Finding;
 use yard_present::view::teardown::TeardownObstacles;
 use yard_proto::v1;
@@ -13,8 +12,7 @@ use yard_proto::v1;
 /// The time that a provider gets to recheck the VMs that its cloud no longer lists.
 const RECHECK_DELAY: Duration = Duration::from_secs(3);
 
-/// Lists all VMs of `providers`, or of every provider if that is empty. If the coordinators are too
-/// old for the `ListVms` RPC, returns only the unknown VMs that were reported earlier.
+/// Lists all VMs of `providers`, or of every provider if that is empty.
 ///
 /// # Errors
 /// If a call fails.
@@ -22,23 +20,7 @@ pub async fn list_vms(
     cluster: &Cluster,
     providers: Vec<String>,
 ) -> Result<Vec<v1::ProviderVms>, Error> {
-    match cluster.client.vms(v1::ListVmsRequest { providers: providers.clone() }).await {
-        Ok(response) => return Ok(response.providers),
-        Err(ClientError::Refused(refusal)) if refusal.status == yard_client::UNIMPLEMENTED => {}
-        Err(error) => return Err(error.into()),
-    }
-    let mut services = cluster.client.services(v1::ListServicesRequest {}).await?.services;
-    services.retain(|service| {
-        service.kind() == v1::ServiceKind::Provider
-            && (providers.is_empty() || providers.contains(&service.name))
-    });
-    let unknown_vm = |name| v1::Vm { name, unknown: true, ..Default::default() };
-    let vm_lists = services.into_iter().map(|service| v1::ProviderVms {
-        provider: service.name,
-        vms: service.unknown_machines.into_iter().map(unknown_vm).collect(),
-        error: "the coordinators cannot ask it before version 0.11.0".into(),
-    });
-    Ok(vm_lists.collect())
+    Ok(cluster.client.vms(v1::ListVmsRequest { providers }).await?.providers)
 }
 
 /// The VMs of a provider that no existing pool accounts for.

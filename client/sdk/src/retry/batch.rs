@@ -3,7 +3,6 @@
 use super::RetryOptions;
 use crate::cluster::Cluster;
 use crate::error::{Error, ErrorKind};
-use crate::feature_level::{self, EXPERIMENTS_LEVEL};
 use serde_json::Value;
 use yard_common::limits::DEPENDENCIES_MAX;
 use yard_common::spec::JobSpec;
@@ -15,8 +14,8 @@ use yard_proto::v1::{self, GetJobResponse};
 /// the code that replaces the job's code, if any.
 ///
 /// # Errors
-/// If the spec cannot be read, or a call fails. With `--failed`, also if no item has failed, the
-/// other results are deleted, or the cluster's feature level is too low.
+/// If the spec cannot be read, or a call fails. With `--failed`, also if no item has failed, or
+/// the other results are deleted.
 pub(super) async fn continue_job(
     cluster: &Cluster,
     original: &GetJobResponse,
@@ -50,21 +49,12 @@ pub(super) async fn continue_job(
             "batch.size or batch.output differs from that of job {job_id}, so the new job scores \
              all items"
         ));
-    } else if supports_continuation(cluster).await? {
+    } else {
         let code = new_code.or(original.code.as_ref());
         earlier_jobs = find_earlier_jobs(cluster, original, &batch, code).await?;
         // Each earlier job becomes a dependency, and the number of dependencies is limited. The
         // items of the jobs that do not fit are scored again.
         earlier_jobs.truncate(earlier_job_count_max(&parsed_spec));
-    } else {
-        let problem = format!(
-            "cannot be continued below feature level {EXPERIMENTS_LEVEL} (yard cluster \
-             raise-level)"
-        );
-        if options.failed {
-            return refuse(&problem);
-        }
-        cluster.emit_warning(format!("job {job_id} {problem}, so the new job scores all items"));
     }
     let rescores_failed_items = options.failed || has_too_many_failures || batch.rescore_failed;
     if !earlier_jobs.is_empty() {
@@ -82,10 +72,6 @@ fn earlier_job_count_max(spec: &JobSpec) -> usize {
     let other_count =
         spec.after.jobs().count() + producer_count + usize::from(has_checkpoint_source);
     DEPENDENCIES_MAX.saturating_sub(other_count)
-}
-
-async fn supports_continuation(cluster: &Cluster) -> Result<bool, Error> {
-    Ok(feature_level::fetch(cluster).await? >= EXPERIMENTS_LEVEL)
 }
 
 /// The ids of `original` and of the jobs that it continues, newest first. Omits jobs without
@@ -167,7 +153,7 @@ fn continuation_note(original: &GetJobResponse, rescores_failed_items: bool) -> 
 fn with_earlier_jobs(spec: &str, earlier_jobs: Vec<u64>, rescores_failed_items: bool) -> String {
     let mut fields: Value = serde_json::from_str(spec).unwrap_or_default();
     if let Some(batch) = fields["batch"].as_object_mut() {
-        // Older coordinators reject these keys, even with their default values.
+        // The original job's values do not apply to the new one.
         batch.retain(|key, _| key != "from" && key != "rescore_failed");
         if !earlier_jobs.is_empty() {
             batch.insert("from".into(), earlier_jobs.into());

@@ -116,7 +116,7 @@ fn submit_warns_about_paths_that_a_vm_lacks_or_loses() {
     let cluster = Cluster::start(1);
     let suggests_code_upload = |flags: &[&str]| {
         let args = [&["submit", "--hold"][..], &SMALL_JOB, flags, &["--", "true"]].concat();
-        cluster.yard(&args).run_ok().stderr.contains("--code")
+        cluster.yard(&args).run_ok().stderr.contains("`code: .`")
     };
     let create_pool = |pool: &str, provider: &str| {
         let flags = ["--provider", provider, "--shape", "1cpu-1gb", "--max", "1"];

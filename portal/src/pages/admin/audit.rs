@@ -12,9 +12,9 @@ use crate::queries::DEFAULT_PAGE_SIZE;
 use axum::response::Response;
 use maud::{Markup, html};
 use serde::Deserialize;
+use yard_common::spec::time::{Direction, Time};
 use yard_present::output::Tone;
 use yard_proto::v1;
-use yard_sdk::spec::time::{Direction, Time};
 use yard_sdk::usage::Zone;
 
 #[derive(Default, Deserialize)]

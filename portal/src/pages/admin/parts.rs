@@ -7,7 +7,6 @@ use crate::input::encode_segment;
 use crate::quotas;
 use axum::http::StatusCode;
 use maud::{Markup, html};
-use yard_client::{ClientError, UNIMPLEMENTED};
 use yard_present::output::Tone;
 use yard_present::text;
 use yard_present::view::{access, budget};
@@ -69,13 +68,9 @@ pub(super) fn link_list(names: &[String], to_link: fn(&str) -> Markup) -> Markup
     }
 }
 
-/// The budgets that the user may see, with their spending. Empty if the coordinator is too old to
-/// support budgets.
+/// The budgets that the user may see, with their spending.
 pub(super) async fn budgets(user: &AuthenticatedUser) -> Result<Vec<v1::Budget>> {
-    match user.client.budgets(v1::ListBudgetsRequest {}).await {
-        Err(ClientError::Refused(refusal)) if refusal.status == UNIMPLEMENTED => Ok(Vec::new()),
-        result => Ok(result?.budgets),
-    }
+    Ok(user.client.budgets(v1::ListBudgetsRequest {}).await?.budgets)
 }
 
 /// The spending of a budget, with a meter.

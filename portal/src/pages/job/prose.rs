@@ -239,8 +239,11 @@ fn timestamp_span(rest: &str) -> Option<Span> {
     let timestamp = rest.get(..PATTERN.len())?;
     let shape = timestamp.chars().map(|c| if c.is_ascii_digit() { '0' } else { c });
     let is_valid = shape.eq(PATTERN.chars())
-        && yard_sdk::spec::time::Time::parse(timestamp, yard_sdk::spec::time::Direction::Past)
-            .is_ok();
+        && yard_common::spec::time::Time::parse(
+            timestamp,
+            yard_common::spec::time::Direction::Past,
+        )
+        .is_ok();
     let markup = html! { time datetime=(timestamp) { (timestamp) } };
     is_valid.then_some(Span { len: PATTERN.len(), markup })
 }

@@ -22,11 +22,7 @@ def bundle_job(bundle: Path, fields: dict[str, Any]) -> tuple[dict[str, Any], li
     Pass both to `_cluster.submit`.
     """
     fields = {name: value for name, value in fields.items() if name != MAY_DIFFER}
-    captured = _bundle.environment(bundle)
-    fields["env"] = {**captured, **(fields.get("env") or {})}
-    # These are the caller's real values, so nothing in them is meant to be expanded.
-    if any("$" in value or "~" in value for value in captured.values()):
-        fields["skip_checks"] = sorted({"variables", *fields.get("skip_checks", [])})
+    fields["env"] = {**_bundle.environment(bundle), **(fields.get("env") or {})}
     version = _bundle.VERSION
     pythons = [f"python{version}", "python3"]
     if not {"VIRTUAL_ENV", "CONDA_PREFIX"} & set(fields["env"]):

@@ -97,7 +97,7 @@ class Upload:
         """A line per item with its position. The first items also show their values.
 
         The last ones carry the pieces of the pickled index. That puts it into the results, which
-        the cluster may keep longer than the upload. They are lists, in which 0.20.3 finds it too.
+        the cluster may keep longer than the upload.
         """
         values = []
         # The values are only for people, so they never take the space that the items need.

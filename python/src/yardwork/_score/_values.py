@@ -27,8 +27,8 @@ NUMPY_TAGS = {
     *(f"${sign}int{bits}" for sign in ["", "u"] for bits in [8, 16, 32, 64]),
 }
 _TAGS = {*NUMPY_TAGS, "$tuple", "$float", "$pickle", "$notes", "$value"}
-# Releases up to 0.24.0 would return a tag as a dict. They fail on this pickle instead. It is
-# removed from the text before `decode`.
+# Stored results of releases up to 0.26.0 can have this member, which is not part of a result.
+# It is removed from the text before `decode`.
 _GUARD = base64.b64encode(b"cyardwork\nneeds_a_newer_version\n.").decode()
 GUARD_MEMBER = f',"$pickle":"{_GUARD}"'
 # Deeper values, which include those that contain themselves, are pickled as they are.
@@ -63,16 +63,6 @@ def add_notes(encoded: list[str]) -> list[str]:
     """Lets the first result take the pending warnings to the caller."""
     if _loader.has_notes():
         encoded[0] = f'{{"$value":{encoded[0]},"$notes":"{_pickle(None)}"}}'
-    return encoded
-
-
-def guard_tags(encoded: list[str]) -> list[str]:
-    """Adds the guard against earlier releases to the first result that has a tag."""
-    for position, text in enumerate(encoded):
-        if '{"$' in text and not text.startswith('{"$text":'):
-            members = text[:-1] if text.startswith("{") else '{"$value":' + text
-            encoded[position] = members + GUARD_MEMBER + "}"
-            break
     return encoded
 
 

@@ -131,7 +131,7 @@ def _load_function() -> Callable[[Any], Any]:
 def _reply(caller: Caller, source: Source, entries: list[Any]) -> str:
     """The members of the reply besides its id, as JSON."""
     try:
-        results = _values.guard_tags(_values.add_notes(caller.results(entries)))
+        results = _values.add_notes(caller.results(entries))
         return '"results":[' + ",".join(results) + "]"
     except Exception as error:  # noqa: BLE001
         text = _report(error)

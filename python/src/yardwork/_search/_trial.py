@@ -47,7 +47,7 @@ def _parameters(names: list[str]) -> dict[str, Any]:
     if "YARD_PARAMS" in os.environ:
         by_name = json.loads(os.environ["YARD_PARAMS"])
         return {name: by_name[name] for name in [*names, *by_name] if name in by_name}
-    # A coordinator before 0.14.0 sets only the texts, and gets only values that those identify.
+    # `YARD_PARAMS` is unset if it would be too long for an environment variable.
     values = {}
     for name in names:
         text = os.environ["YARD_PARAM_" + re.sub(r"\W", "_", name.lstrip("+~")).upper()]

@@ -1,10 +1,9 @@
 //! Tests the cluster's bucket, if it has one, from every coordinator and from the nodes.
 
 use super::outcome::{Check, Outcome};
-use super::set_aside_old_agents;
 use crate::failure::Failure;
 use futures_util::future::join_all;
-use yard_client::{Client, ClientError, Options, UNIMPLEMENTED};
+use yard_client::{Client, ClientError, Options};
 use yard_common::Diagnostic;
 use yard_proto::v1;
 
@@ -23,7 +22,7 @@ async fn try_check(
     options: &Options,
     nodes: &[&v1::Node],
 ) -> Result<Vec<Outcome>, ClientError> {
-    let (nodes, mut outcomes) = set_aside_old_agents(Check::Bucket, nodes.iter().copied());
+    let mut outcomes = Vec::new();
     let node_ids = nodes.iter().map(|node| node.id).collect();
     let first_response = client.call(v1::CheckBucketRequest { node_ids }).await?;
     let mut members = client.status(v1::StatusRequest { brief: true }).await?.members;
@@ -85,10 +84,6 @@ fn node_outcome(result: &v1::NodeBucketCheck) -> Outcome {
 }
 
 fn not_tested(prefix: &str, error: ClientError) -> Outcome {
-    if matches!(&error, ClientError::Refused(refusal) if refusal.status == UNIMPLEMENTED) {
-        let problem = format!("{prefix}the coordinator is too old for this check");
-        return Outcome::untested(Check::Bucket, problem, "upgrade it");
-    }
     let Diagnostic { message, fix, .. } = Failure::from(error).diagnostic;
     Outcome::untested(Check::Bucket, format!("{prefix}{message}"), fix)
 }

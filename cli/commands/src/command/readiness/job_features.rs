@@ -60,9 +60,6 @@ pub(super) async fn check(
 
 async fn check_checkpoint(runner: &JobRunner, node: &v1::Node, is_bucket_broken: bool) -> Outcome {
     let check = Check::Checkpoints;
-    if find_capability(node, capability::MANAGED_CHECKPOINTS).is_none() {
-        return Outcome::untested(check, "the agent is too old for this check", "upgrade it");
-    }
     let checkpoint = json!({ "mode": "published", "notice": "0s" });
     let fields = json!({ "checkpoint": checkpoint, "command": CHECKPOINT_COMMAND });
     let is_done: fn(&v1::GetJobResponse) -> bool = if is_bucket_broken {

@@ -27,7 +27,6 @@ use std::time::Duration;
 use test_job::JobRunner;
 use tokio::time::{Instant, sleep};
 use yard_client::Client;
-use yard_common::capability::parse_version;
 use yard_present::json::Readiness;
 use yard_present::view::readiness::name_list;
 use yard_proto::{BUCKET_CHECK_NODES_MAX, v1};
@@ -37,8 +36,6 @@ use yard_sdk::{Cluster, ConnectOptions, now_wall_ms};
 /// The most nodes that get test jobs.
 const JOB_NODES_MAX: usize = 32;
 const CAPABILITIES_TIMEOUT: Duration = Duration::from_secs(5);
-/// The first version whose agents can test the network and the bucket.
-const SELF_TEST_VERSION: [u32; 3] = [0, 21, 0];
 
 /// Runs all checks. If they cannot start, that is reported as a failure.
 pub(super) async fn check(global: &GlobalArgs) -> Readiness {
@@ -152,18 +149,6 @@ fn set_aside_untestable<'a>(
         outcomes.push(Outcome::untested(Check::Pools, problem, fix).for_pools(empty_pools));
     }
     (usable_nodes, outcomes)
-}
-
-/// Returns the nodes whose agents can run `check`, and an outcome for each other node.
-fn set_aside_old_agents<'a>(
-    check: Check,
-    nodes: impl IntoIterator<Item = &'a v1::Node>,
-) -> (Vec<&'a v1::Node>, Vec<Outcome>) {
-    let (new_nodes, old_nodes): (Vec<_>, Vec<_>) = nodes
-        .into_iter()
-        .partition(|node| parse_version(&node.agent_version) >= Some(SELF_TEST_VERSION));
-    let too_old = Outcome::untested(check, "the agent is too old for this check", "upgrade it");
-    (new_nodes, old_nodes.into_iter().map(|node| too_old.clone().on(node)).collect())
 }
 
 fn find_capability<'a>(node: &'a v1::Node, name: &str) -> Option<&'a v1::NodeCapability> {

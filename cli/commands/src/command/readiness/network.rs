@@ -3,7 +3,6 @@
 
 use super::outcome::{Check, Outcome};
 use super::plain_job::WorkingNode;
-use super::set_aside_old_agents;
 use super::test_job::{JobRunner, TestJob, has_succeeded};
 use futures_util::future::join_all;
 use serde_json::json;
@@ -26,10 +25,6 @@ pub(super) async fn check(runner: &JobRunner, nodes: &[WorkingNode<'_>]) -> Vec<
 }
 
 async fn check_pool(runner: &JobRunner, nodes: Vec<&v1::Node>) -> Vec<Outcome> {
-    let (nodes, mut outcomes) = set_aside_old_agents(Check::Network, nodes);
-    if nodes.len() < 2 {
-        return outcomes;
-    }
     let on_all_nodes = |outcome: Outcome| nodes.iter().map(move |node| outcome.clone().on(node));
     let run_gang = async || {
         let fields = json!({ "launch": "torch", "command": "yard connection-check" });
@@ -44,12 +39,11 @@ async fn check_pool(runner: &JobRunner, nodes: Vec<&v1::Node>) -> Vec<Outcome> {
         None => run_gang().await,
         outcomes => outcomes,
     };
-    outcomes.extend(gang_outcomes.unwrap_or_else(|| {
+    gang_outcomes.unwrap_or_else(|| {
         let problem = "the ports of the test are in use, or its logs cannot be read";
         let fix = "run `yard doctor --deep` again";
         on_all_nodes(Outcome::untested(Check::Network, problem, fix)).collect()
-    }));
-    outcomes
+    })
 }
 
 /// An outcome for each node: whether all others have reached it. `None` unless every rank has

@@ -106,9 +106,6 @@ impl JobRunner {
             "pool": test.nodes[0].pool,
             "nodes": node_names.len(),
             "place": { "only_nodes": node_names },
-            // Only a coordinator that is too old to know the label uses these two fields.
-            "priority": -1000,
-            "resources": { "cpus": "0.05", "memory": "256MiB" },
             // The pool's default image may take long to pull, or be unreachable.
             "image": "host",
             "time_limit": "2m",

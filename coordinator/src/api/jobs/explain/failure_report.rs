@@ -9,7 +9,6 @@ use yard_common::spec::run::Command;
 use yard_common::state::{JobState, TaskState};
 use yard_common::{Amounts, ExitCause};
 use yard_convert::TaskIndices;
-use yard_core::command::capability;
 use yard_core::job::RequiredOutcome;
 use yard_core::launch::find_launcher;
 use yard_core::state::{Job, TaskStatus};
@@ -59,7 +58,6 @@ impl FailureContext<'_> {
                 NextAction::Nothing
             },
             has_image: compiled.has_image(),
-            old_image_agent: self.old_agent_version(),
             pool_image: self.refused_pool_image(),
             // The pool's restrictions on the networks that jobs may reach.
             networks: pool.and_then(|pool| pool.settings.networks.clone()),
@@ -78,15 +76,6 @@ impl FailureContext<'_> {
         let has_missing_path = required_paths
             .is_some_and(|required_paths| required_paths.missing_path(self.cause).is_some());
         self.is_retried && has_missing_path && self.status.retry_counts.relocation_count.is_some()
-    }
-
-    /// The version of the failed node's agent, if the job has an image and that agent is too old to
-    /// support the image's `USER`.
-    fn old_agent_version(&self) -> Option<String> {
-        let inventory = &self.view.state.nodes.get(self.root_failure?.node)?.inventory;
-        let is_old =
-            self.job.compiled.has_image() && !inventory.has_capability(capability::IMAGE_USER);
-        is_old.then(|| inventory.version.clone())
     }
 
     /// The default image of the node's pool, if that is the image which the node refused.
