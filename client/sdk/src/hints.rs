@@ -8,6 +8,7 @@ use crate::cluster::Cluster;
 use crate::code::UploadRecord;
 use crate::draft::IN_MEMORY_CODE;
 use std::path::{Path, PathBuf};
+use yard_common::Diagnostic;
 use yard_common::spec::JobSpec;
 use yard_present::text::shell_quote;
 use yard_present::view;
@@ -27,13 +28,6 @@ const MISSING_FILE_PHRASES: [&str; 7] = [
 ];
 /// Files that list Python packages, in order of preference.
 const PACKAGE_LISTS: [&str; 3] = ["requirements.txt", "uv.lock", "pyproject.toml"];
-
-/// The cause of a failure, and what to do about it.
-#[derive(Debug, PartialEq, Eq)]
-struct Hint {
-    cause: String,
-    fix: String,
-}
 
 /// The information about a failed job from which hints are derived.
 struct FailedJob<'a> {
@@ -75,29 +69,15 @@ pub async fn add_failure_hint(
         let upload = job.code.as_ref().and_then(UploadRecord::load);
         let error_text = String::from_utf8_lossy(&failure.stderr_tail);
         let failed_job = FailedJob {
-            missing_program: missing_program(failure),
+            missing_program: Some(&*failure.missing_program).filter(|name| !name.is_empty()),
             ..FailedJob::new(&spec, upload.as_ref(), &error_text)
         };
-        if let Some(Hint { cause, fix }) = failed_job.find_hint() {
-            failure.facts.push(cause);
+        if let Some(Diagnostic { message, fix, .. }) = failed_job.find_hint() {
+            failure.facts.push(message);
             failure.hint = fix;
         }
     }
     file_version_note(&spec, explanation, response.job.as_ref()?)
-}
-
-/// The program that the node could not find when it started the job.
-fn missing_program(failure: &v1::FailureReport) -> Option<&str> {
-    if failure.missing_program.is_empty() {
-        parse_missing_program_of_older_coordinator(&failure.facts)
-    } else {
-        Some(&failure.missing_program)
-    }
-}
-
-/// Coordinators before 0.12.1 name a missing program only in a sentence among the report's `facts`.
-fn parse_missing_program_of_older_coordinator(facts: &[String]) -> Option<&str> {
-    facts.iter().find_map(|fact| fact.strip_prefix("the program ")?.strip_suffix(": not found"))
 }
 
 /// Whether the job has uploaded a local directory, and not only generated files.
@@ -129,8 +109,8 @@ pub fn edit_command(job_id: u64) -> String {
     format!("yard files put FILE {job_id}:scratch/code/")
 }
 
-fn some_hint(cause: impl Into<String>, fix: impl Into<String>) -> Option<Hint> {
-    Some(Hint { cause: cause.into(), fix: fix.into() })
+fn some_hint(cause: impl Into<String>, fix: impl Into<String>) -> Option<Diagnostic> {
+    Some(Diagnostic::advice(cause, fix))
 }
 
 impl<'a> FailedJob<'a> {
@@ -148,7 +128,7 @@ impl<'a> FailedJob<'a> {
         }
     }
 
-    fn find_hint(&self) -> Option<Hint> {
+    fn find_hint(&self) -> Option<Diagnostic> {
         if let Some(hint) = self.unshared_checkpoint_hint() {
             return Some(hint);
         }
@@ -164,7 +144,7 @@ impl<'a> FailedJob<'a> {
     /// The hint for a rank that cannot find a file of a managed checkpoint, probably because
     /// another node wrote the file. Examines all of `error_text`, and not only `error_lines`,
     /// because launchers print a long summary after a rank's error.
-    fn unshared_checkpoint_hint(&self) -> Option<Hint> {
+    fn unshared_checkpoint_hint(&self) -> Option<Diagnostic> {
         let checkpoint = self.spec.checkpoint.as_ref()?;
         let is_multi_node = self.spec.nodes.max() > 1 || self.spec.roles.len() > 1;
         let paths = checkpoint.path.iter().map(|path| path.as_str().trim_start_matches("./"));
@@ -180,19 +160,16 @@ impl<'a> FailedJob<'a> {
         let applies = is_multi_node
             && checkpoint.is_managed()
             && self.error_text.lines().any(reports_missing_file);
-        applies.then(|| Hint {
-            cause: format!(
+        applies.then(|| Diagnostic::advice(format!(
                 "a path in {place} is missing. Without checkpoint.dir, a node does not see what \
                  other nodes write there during the attempt"
             ),
-            fix: "create directories on every node; if ranks read each other's files, set \
-                  checkpoint.dir to storage that all nodes share"
-                .into(),
-        })
+"create directories on every node; if ranks read each other's files, set \
+                  checkpoint.dir to storage that all nodes share"))
     }
 
     /// The hint for a program that the node could not find when it started the job.
-    fn start_failure_hint(&self, program: &str) -> Option<Hint> {
+    fn start_failure_hint(&self, program: &str) -> Option<Diagnostic> {
         let name = last_word(program);
         if name.contains('=') {
             let fix = format!("set the variable with --env {}", shell_quote(name));
@@ -201,7 +178,7 @@ impl<'a> FailedJob<'a> {
         python_program_hint(name).or_else(|| self.not_uploaded_hint(program))
     }
 
-    fn missing_module_hint(&self, line: &str) -> Option<Hint> {
+    fn missing_module_hint(&self, line: &str) -> Option<Diagnostic> {
         let (_, rest) = line.split_once("No module named ")?;
         let module = rest.split([' ', ';']).next()?.trim_matches('\'');
         let module_path = module.replace('.', "/");
@@ -215,10 +192,7 @@ impl<'a> FailedJob<'a> {
         }
         let cause = format!("the Python module {module} is not installed for the job");
         if module == "yardwork" {
-            return some_hint(
-                cause,
-                "agents provide it from 0.7.0 on, unless the command replaces $PYTHONPATH",
-            );
+            return some_hint(cause, "agents provide it, unless the command replaces $PYTHONPATH");
         }
         if self.spec.python.is_some() {
             return some_hint(cause, "add its package to the file that --python or `python` names");
@@ -243,7 +217,7 @@ impl<'a> FailedJob<'a> {
         )
     }
 
-    fn not_found_message_hint(&self, line: &str) -> Option<Hint> {
+    fn not_found_message_hint(&self, line: &str) -> Option<Diagnostic> {
         let lowercase_line = line.to_lowercase();
         if !MISSING_FILE_PHRASES.iter().any(|phrase| lowercase_line.contains(phrase)) {
             return None;
@@ -253,7 +227,7 @@ impl<'a> FailedJob<'a> {
 
     /// The hint for a path that may have been excluded from the upload. `text` is an error line or
     /// a program name, and any of its words may be that path.
-    fn not_uploaded_hint(&self, text: &str) -> Option<Hint> {
+    fn not_uploaded_hint(&self, text: &str) -> Option<Diagnostic> {
         if !has_uploaded_code(self.spec) {
             return None;
         }
@@ -275,7 +249,7 @@ impl<'a> FailedJob<'a> {
     }
 
     /// The hint for a path that exists on this machine, but was excluded from the upload.
-    fn excluded_path_hint(&self, path: &Path) -> Option<Hint> {
+    fn excluded_path_hint(&self, path: &Path) -> Option<Diagnostic> {
         let upload = self.upload?;
         let workdir = self.spec.workdir.as_ref().map_or("", |workdir| workdir.as_str());
         [Path::new(workdir).join(path), path.to_path_buf()].into_iter().find_map(|path| {
@@ -309,7 +283,7 @@ fn path_in_code(path: &str) -> Option<PathBuf> {
     normalized.components().next().is_some().then_some(normalized)
 }
 
-fn interactive_input_hint(line: &str) -> Option<Hint> {
+fn interactive_input_hint(line: &str) -> Option<Diagnostic> {
     let waited_for_input =
         line.ends_with("BdbQuit") || line.starts_with("EOFError: EOF when reading a line");
     let cause = "the program waited for input at a breakpoint or prompt, and it has no terminal";
@@ -317,7 +291,7 @@ fn interactive_input_hint(line: &str) -> Option<Hint> {
 }
 
 /// The hint for a line in which a shell or `env` reports that `python` or `pip` was not found.
-fn python_not_found_hint(line: &str) -> Option<Hint> {
+fn python_not_found_hint(line: &str) -> Option<Diagnostic> {
     let endings = [": command not found", ": not found", ": No such file or directory"];
     let line_start = endings.iter().find_map(|ending| line.strip_suffix(ending))?;
     python_program_hint(last_word(line_start))
@@ -329,7 +303,7 @@ fn last_word(text: &str) -> &str {
 }
 
 /// The hint for a missing program named `python` or `pip`.
-fn python_program_hint(name: &str) -> Option<Hint> {
+fn python_program_hint(name: &str) -> Option<Diagnostic> {
     match name {
         "python" => some_hint("the node has no program named python", "write python3 instead"),
         "pip" => {
@@ -355,7 +329,7 @@ mod tests {
         for (yaml, stderr, expected_text) in [
             ("", missing_module_error, "--code . --python requirements.txt"),
             ("code: .\npython: r.txt", missing_module_error, "add its package"),
-            ("", "ModuleNotFoundError: No module named 'yardwork'", "0.7.0"),
+            ("", "ModuleNotFoundError: No module named 'yardwork'", "$PYTHONPATH"),
             ("image: debian", missing_module_error, "use an image"),
             ("", "/bin/bash: line 1: python: command not found", "python3"),
             ("", "/usr/bin/env: ‘python’: No such file or directory", "python3"),
@@ -370,19 +344,14 @@ mod tests {
     }
 
     #[test]
-    fn a_missing_program_gets_the_same_fix_with_older_and_newer_coordinators() {
+    fn a_missing_program_gets_a_fix() {
         let spec = JobSpec::from_yaml("command: a\ncode: .").unwrap();
         for (program, expected_text) in
             [("python", "python3"), ("LR=3", "--env LR=3"), ("./a.sh", "--dry")]
         {
-            let newer = v1::FailureReport { missing_program: program.into(), ..Default::default() };
-            let facts = vec![format!("the program {program}: not found")];
-            let older = v1::FailureReport { facts, ..Default::default() };
-            for report in [newer, older] {
-                let missing_program = missing_program(&report);
-                let job = FailedJob { missing_program, ..FailedJob::new(&spec, None, "") };
-                assert!(job.find_hint().unwrap().fix.contains(expected_text), "{report:?}");
-            }
+            let job =
+                FailedJob { missing_program: Some(program), ..FailedJob::new(&spec, None, "") };
+            assert!(job.find_hint().unwrap().fix.contains(expected_text), "{program}");
         }
     }
 

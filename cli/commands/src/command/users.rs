@@ -83,10 +83,11 @@ async fn ls(session: &Session) -> Result<(), Failure> {
 pub(super) async fn get_user(session: &Session, name: &str) -> Result<v1::User, Failure> {
     let result = session.client.user(v1::GetUserRequest { user: name.to_string() }).await;
     let response = result.map_err(|error| match Failure::from(error) {
-        failure if failure.exit_code == exit::NOT_FOUND => {
+        mut failure if failure.exit_code == exit::NOT_FOUND => {
             let hint = "check the name with `yard user ls`; only cluster-wide operators and admins \
                         can see or change other users";
-            Failure { fix: hint.into(), ..failure }
+            failure.fix = hint.into();
+            failure
         }
         failure => failure,
     })?;
@@ -177,7 +178,7 @@ async fn set_access(
         for warning in access::role_change_warnings(name, &old_user.grants, &grants, &scopes) {
             print_message(&format!("warning: {warning}"));
         }
-        owned_jobs::hold_unauthorized_jobs(session, name, &grants).await?;
+        owned_jobs::note_unauthorized_jobs(session, name, &grants).await?;
     }
     warn_about_unix_account(session, name).await;
     Ok(())
@@ -249,7 +250,7 @@ async fn set_disabled(session: &Session, name: &str, disabled: bool) -> Result<(
     if disabled {
         print_message(&format!("user {name} disabled"));
         let no_grants = &[];
-        return owned_jobs::hold_unauthorized_jobs(session, name, no_grants).await;
+        return owned_jobs::note_unauthorized_jobs(session, name, no_grants).await;
     }
     print_message(&format!(
         "user {name} enabled; create a login token with `yard user invite {name}`"

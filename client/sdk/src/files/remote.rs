@@ -2,7 +2,7 @@
 
 use super::checkpoint::{self, CHECKPOINT_TRIES_MAX};
 use crate::cluster::Cluster;
-use crate::error::{Error, ErrorKind, format_error_chain};
+use crate::error::{Error, ErrorKind};
 use bytes::Bytes;
 use futures_util::stream::{self, LocalBoxStream};
 use futures_util::{Stream, StreamExt};
@@ -11,8 +11,8 @@ use yard_common::checkpoint_name::CheckpointName;
 use yard_present::text;
 use yard_proto::v1;
 use yard_runtime::download::{
-    DownloadError, DownloadProgress, FileContent, FileContents, FileRequest, ListingPage,
-    LocatedEntry, RemoteDirectory, RemoteEntryKind, RemoteError, join_relative, locate,
+    DownloadProgress, FileContent, FileContents, FileRequest, ListingPage, LocatedEntry,
+    RemoteDirectory, RemoteEntryKind, join_relative, locate,
 };
 
 /// The entries of an attempt's log directory that hold its outputs and the node's record of them.
@@ -353,38 +353,5 @@ pub async fn is_directory(cluster: &Cluster, location: &v1::FilePlace) -> Result
         Ok(_) => Ok(true),
         Err(error) if error.kind == ErrorKind::NotFound => Ok(false),
         Err(error) => Err(error),
-    }
-}
-
-impl RemoteError for Error {
-    fn is_not_found(&self) -> bool {
-        self.kind == ErrorKind::NotFound
-    }
-
-    fn is_unreachable(&self) -> bool {
-        self.kind == ErrorKind::Unreachable
-    }
-
-    fn cause(&self) -> &str {
-        &self.message
-    }
-}
-
-impl From<DownloadError<Error>> for Error {
-    fn from(error: DownloadError<Error>) -> Error {
-        match error {
-            DownloadError::Remote(error) => error,
-            DownloadError::NotFound(message) => Error::new(ErrorKind::NotFound, message, ""),
-            DownloadError::NotAllowed(message) => Error::new(ErrorKind::Denied, message, ""),
-            DownloadError::NoSpace(message) => Error::new(ErrorKind::Local, message, ""),
-            DownloadError::TooMany(message) => {
-                Error::invalid(message, "download its subdirectories one by one")
-            }
-            DownloadError::Local(path, error) => {
-                let message =
-                    format!("cannot write {}: {}", path.display(), format_error_chain(&error));
-                Error::new(ErrorKind::Local, message, "")
-            }
-        }
     }
 }
