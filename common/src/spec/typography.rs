@@ -1,5 +1,5 @@
 //! Converts typographic characters, such as curly quotes pasted from a chat or a word processor, to
-//! ASCII. Also splits a line into shell words.
+//! ASCII.
 
 use std::borrow::Cow;
 
@@ -39,29 +39,6 @@ pub(crate) fn is_typographic_quote(c: char) -> bool {
     matches!(c, '\u{2018}'..='\u{201f}' | '«' | '»')
 }
 
-/// Splits a line into words, as a shell does. Returns `None` for an unclosed quote, and for a
-/// backslash or backtick that a shell would interpret.
-#[must_use]
-pub fn split_shell_words(line: &str) -> Option<Vec<String>> {
-    let mut words = Vec::new();
-    let mut word = None::<String>;
-    let mut open_quote = None;
-    for c in line.chars() {
-        match (open_quote, c) {
-            (Some(opening_char), c) if c == opening_char => open_quote = None,
-            (None, '\'' | '"') => {
-                open_quote = Some(c);
-                word.get_or_insert_default();
-            }
-            (None | Some('"'), '\\' | '`') => return None,
-            (None, ' ' | '\t' | '\n') => words.extend(word.take()),
-            (_, c) => word.get_or_insert_default().push(c),
-        }
-    }
-    words.extend(word);
-    open_quote.is_none().then_some(words)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -84,18 +61,5 @@ mod tests {
         ] {
             assert_eq!(normalize_typography(input), expected, "{input}");
         }
-    }
-
-    #[test]
-    fn lines_are_split_into_words_as_in_a_shell() {
-        let split = |line| split_shell_words(line).map(|words| words.join("|"));
-        assert_eq!(split("--epochs 10"), Some("--epochs|10".into()));
-        assert_eq!(
-            split(" --name 'my run'  --x=\"a b\"c '' "),
-            Some("--name|my run|--x=a bc|".into())
-        );
-        assert_eq!(split("it's"), None);
-        assert_eq!(split("a\\ b"), None);
-        assert_eq!(split(""), Some(String::new()));
     }
 }
