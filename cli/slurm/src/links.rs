@@ -72,18 +72,11 @@ pub fn uninstall(directory: &Path) -> Result<u64, Error> {
 pub fn search_path_warning(directory: &Path) -> Option<String> {
     let directory = directory.canonicalize().ok()?;
     let export = format!("export PATH=\"{}:$PATH\"", directory.display());
-    match find_on_search_path("sbatch") {
+    match which::which("sbatch").ok() {
         Some(found) if found.parent()?.canonicalize().ok()? == directory => None,
         Some(found) => Some(format!("{} comes first on your PATH; run: {export}", found.display())),
         None => Some(format!("the directory is not on your PATH; run: {export}")),
     }
-}
-
-/// The first file with this name in the directories of `PATH`.
-pub(crate) fn find_on_search_path(name: &str) -> Option<PathBuf> {
-    let search_path = std::env::var_os("PATH")?;
-    let mut candidates = std::env::split_paths(&search_path).map(|directory| directory.join(name));
-    candidates.find(|path| path.is_file())
 }
 
 /// The path of this program. If `yard` on `PATH` resolves to this program, that path is preferred:
@@ -93,7 +86,7 @@ fn program_path() -> io::Result<PathBuf> {
     let is_this_program = |path: &PathBuf| {
         path.is_absolute() && path.canonicalize().is_ok_and(|real| real == program)
     };
-    Ok(find_on_search_path("yard").filter(is_this_program).unwrap_or(program))
+    Ok(which::which("yard").ok().filter(is_this_program).unwrap_or(program))
 }
 
 fn is_link_to_yard(path: &Path) -> bool {

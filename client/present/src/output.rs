@@ -4,6 +4,7 @@
 use crate::csv::{csv_line, value_cell};
 use crate::json;
 use crate::text::sanitize;
+use serde::{Serialize, Serializer};
 use serde_json::{Map, Value};
 use std::borrow::Cow;
 use std::fmt::Write as _;
@@ -338,70 +339,34 @@ fn pretty_json(value: &Value) -> String {
     format!("{value:#}\n")
 }
 
-/// Renders a value as YAML. Scalars are written as in JSON, so a YAML parser cannot mistake their
-/// type, such as the string `"no"` for a boolean.
+/// Renders a value as YAML.
 pub fn render_yaml(value: &Value) -> String {
-    let mut out = String::new();
-    write_yaml(&mut out, value, 0);
-    out
+    let options = serde_saphyr::ser_options! { compact_list_indent: false };
+    serde_saphyr::to_string_with_options(&WithQuotedStrings(value), options)
+        .expect("every JSON value has a YAML form")
 }
 
-fn write_yaml(out: &mut String, value: &Value, indent: usize) {
-    match value {
-        Value::Object(fields) if !fields.is_empty() => {
-            for (key, value) in fields {
-                let _ = write!(out, "{:indent$}{}:", "", yaml_key(key));
-                write_yaml_field_value(out, value, indent + 2);
+/// Serializes all strings but the keys in double quotes. The output may become a job file, which
+/// has more keywords than YAML, such as `none`.
+struct WithQuotedStrings<'a>(&'a Value);
+
+impl Serialize for WithQuotedStrings<'_> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        match self.0 {
+            Value::String(text) => serde_saphyr::DoubleQuoted(text).serialize(serializer),
+            Value::Array(items) => serializer.collect_seq(items.iter().map(Self)),
+            Value::Object(fields) => {
+                serializer.collect_map(fields.iter().map(|(key, value)| (key, Self(value))))
             }
+            Value::Null | Value::Bool(_) | Value::Number(_) => self.0.serialize(serializer),
         }
-        Value::Array(items) if !items.is_empty() => {
-            for item in items {
-                let mut text = String::new();
-                write_yaml(&mut text, item, indent + 2);
-                let _ = write!(out, "{:indent$}- {}", "", text.trim_start());
-            }
-        }
-        scalar => {
-            let _ = writeln!(out, "{:indent$}{scalar}", "");
-        }
-    }
-}
-
-/// Quotes a key that YAML would not read as the same string. Users choose some keys, such as the
-/// names of metrics and labels.
-fn yaml_key(key: &str) -> String {
-    let is_word = key.starts_with(|first: char| first.is_alphabetic() || first == '_')
-        && key.chars().all(|character| character.is_alphanumeric() || "_-./".contains(character));
-    let keywords = ["true", "false", "null", "yes", "no", "on", "off"];
-    let is_keyword = keywords.iter().any(|keyword| key.eq_ignore_ascii_case(keyword));
-    if is_word && !is_keyword { key.to_string() } else { Value::from(key).to_string() }
-}
-
-/// Writes the value of a key: indented below the key if it has elements, and otherwise on the key's
-/// line.
-fn write_yaml_field_value(out: &mut String, value: &Value, indent: usize) {
-    let has_elements = match value {
-        Value::Object(fields) => !fields.is_empty(),
-        Value::Array(items) => !items.is_empty(),
-        _ => false,
-    };
-    if has_elements {
-        out.push('\n');
-        write_yaml(out, value, indent);
-    } else {
-        let _ = writeln!(out, " {value}");
     }
 }
 
 /// Removes the ANSI colors from a table.
 #[cfg(test)]
 pub(crate) fn strip_colors(text: &str) -> String {
-    let mut parts = text.split("\x1b[");
-    let mut stripped = parts.next().unwrap_or_default().to_string();
-    for part in parts {
-        stripped += part.split_once('m').map_or(part, |(_color_code, rest)| rest);
-    }
-    stripped
+    anstream::adapter::strip_str(text).to_string()
 }
 
 #[cfg(test)]
@@ -486,6 +451,12 @@ mod tests {
     fn yaml_quotes_ambiguous_keys() {
         let value = json!({ "1": 0, "a: b": 0, "no": 0, "val/loss": 0 });
         assert_eq!(render_yaml(&value), "\"1\": 0\n\"a: b\": 0\n\"no\": 0\nval/loss: 0\n");
+    }
+
+    #[test]
+    fn yaml_numbers_and_control_characters_are_valid_in_yaml_1_1() {
+        let value = json!([1e-7, u64::MAX, "a\u{7f}\u{85}\n"]);
+        assert_eq!(render_yaml(&value), "- 1.0e-7\n- 18446744073709551615\n- \"a\\x7F\\N\\n\"\n");
     }
 
     #[test]

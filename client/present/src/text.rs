@@ -5,6 +5,8 @@ use yard_common::cause::{PrepareStep, start_error_text};
 use yard_common::spec::time::format_rfc3339;
 use yard_proto::v1;
 
+pub use yard_common::spec::shell_quote;
+
 /// Thousandths per CPU: the API counts CPUs in thousandths.
 const MILLI_PER_CPU: u64 = 1_000;
 /// Parts per GPU: the API counts GPUs in ten-thousandths, called parts.
@@ -24,16 +26,6 @@ pub fn sanitize(text: &str) -> String {
 /// Like [`sanitize`], but also replaces newlines by spaces.
 pub fn single_line(text: &str) -> String {
     sanitize(text).replace('\n', " ")
-}
-
-/// Quotes an argument for bash and zsh if necessary, for use in a printed command: `'8[6]'`.
-pub fn shell_quote(argument: &str) -> String {
-    let is_shell_safe = |c: char| c.is_alphanumeric() || "-_./:,@%+=".contains(c);
-    if !argument.is_empty() && argument.chars().all(is_shell_safe) && !argument.starts_with('=') {
-        argument.into()
-    } else {
-        format!("'{}'", argument.replace('\'', "'\\''"))
-    }
 }
 
 /// A job or one of its tasks, as commands name it: `812`, or `812[3]`.

@@ -11,7 +11,7 @@
 //!   YAML syntax errors, `directive` parses `#YARD` lines, and `typography` replaces typographic
 //!   characters with ASCII.
 //! - `walk` reads typed values from the nodes; [`scalar`], [`time`] and [`text`] define the formats
-//!   of single values.
+//!   of single values. `shell_words` splits and quotes arguments, and [`yaml`] quotes strings.
 //! - The fields are declared in [`job`] and, by topic, in [`gang`], [`gpus`], [`run`], [`storage`],
 //!   [`policy`], [`retry`], [`python`], [`metrics`], [`mod@array`], [`each`], [`search`] and
 //!   [`batch`]. `rules` has the checks that involve several fields, and `lints` the warnings about
@@ -39,6 +39,7 @@ mod reference;
 mod roles;
 mod rows;
 mod rules;
+mod shell_words;
 mod syntax;
 mod table;
 mod typography;
@@ -71,6 +72,7 @@ pub mod text;
 pub mod time;
 pub mod tree;
 pub mod volume;
+pub mod yaml;
 
 pub use draft::Draft;
 pub use job::JobFields;
@@ -80,7 +82,7 @@ pub use nearest::closest_match;
 pub use print::schema;
 pub use problem::{Problem, Problems, Warning};
 pub use reference::reference_page;
-pub use typography::split_shell_words;
+pub use shell_words::{shell_quote, split_shell_words};
 
 use array::Array;
 use each::Each;

@@ -1,12 +1,11 @@
 //! Prints annotated YAML: a resolved job (one with all defaults filled in) with the origin of each
 //! value, or the schema with the description of each field.
 
-use super::JobSpec;
 use super::job::JobFields;
 use super::json::Json;
-use super::scalar::check_unambiguous;
 use super::tree::{Node, Origin, Value};
 use super::walk::{FieldOutline, JsonDetail};
+use super::{JobSpec, yaml};
 use std::fmt::Write;
 
 /// The width to which a line is padded before its comment.
@@ -30,7 +29,7 @@ pub(crate) fn resolved_yaml(spec: &JobSpec, source: &Node) -> String {
 fn print_fields(fields: &[(String, Json)], source: Option<&Node>, indent: usize, out: &mut String) {
     for (key, value) in fields {
         let source_node = source.and_then(|source| source.get(key));
-        let key_prefix = format!("{:indent$}{}:", "", quote_if_needed(key));
+        let key_prefix = format!("{:indent$}{}:", "", yaml::inline(key));
         match (value, source_node.map(|node| &node.value)) {
             // The user wrote this mapping, so each of its fields gets its own origin comment.
             (Json::Map(subfields), Some(Value::Map(_))) if !subfields.is_empty() => {
@@ -82,7 +81,7 @@ impl SchemaWriter<'_> {
     /// possibly a `#` or the dash of a list item.
     fn write_field(&mut self, field: &FieldOutline, value: Option<&Json>, margin: String) {
         let description = &field.description;
-        let key_prefix = format!("{margin}{}:", quote_if_needed(field.key));
+        let key_prefix = format!("{margin}{}:", yaml::inline(field.key));
         let subfield_margin: String = margin.replace('-', " ");
         if let Some(Json::Map(values)) = value
             && !field.subfields.is_empty()
@@ -153,7 +152,7 @@ fn origin_comment(source_node: Option<&Node>) -> String {
 /// Formats a value on one line, in YAML's flow style.
 pub(super) fn to_flow_style(value: &Json) -> String {
     match value {
-        Json::Text(text) => quote_if_needed(text),
+        Json::Text(text) => yaml::inline(text),
         Json::List(items) => {
             let items: Vec<String> = items.iter().map(to_flow_style).collect();
             format!("[{}]", items.join(", "))
@@ -161,25 +160,11 @@ pub(super) fn to_flow_style(value: &Json) -> String {
         Json::Map(fields) if fields.is_empty() => "{}".into(),
         Json::Map(fields) => {
             let format_field = |(key, value): &(String, Json)| {
-                format!("{}: {}", quote_if_needed(key), to_flow_style(value))
+                format!("{}: {}", yaml::inline(key), to_flow_style(value))
             };
             let fields: Vec<String> = fields.iter().map(format_field).collect();
             format!("{{{}}}", fields.join(", "))
         }
         Json::Null | Json::Bool(_) | Json::Int(_) | Json::Literal(_) => value.to_string(),
-    }
-}
-
-/// Quotes `text`, unless every YAML parser would read the unquoted form as the same string.
-fn quote_if_needed(text: &str) -> String {
-    let is_safe_byte = |byte: u8| byte.is_ascii_alphanumeric() || b"_-./@%+ ".contains(&byte);
-    let has_safe_start = text.starts_with(|c: char| c.is_ascii_alphanumeric() || c == '/');
-    let is_keyword = matches!(text, "null" | "none" | "true" | "false");
-    let is_plain =
-        has_safe_start && !is_keyword && !text.ends_with(' ') && text.bytes().all(is_safe_byte);
-    if is_plain && check_unambiguous(text).is_ok() {
-        text.to_string()
-    } else {
-        Json::Text(text.to_string()).to_string()
     }
 }

@@ -3,7 +3,7 @@
 
 use super::json::Json;
 use super::problem::Issue;
-use super::typography::split_shell_words;
+use super::shell_words::split_shell_words;
 use super::walk::{ReadMode, Scalar, UserKey};
 use crate::ErrorCode;
 use crate::image::Reference;

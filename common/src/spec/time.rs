@@ -1,7 +1,7 @@
 //! Parses and formats all durations and points in time that users write or read.
 //!
-//! Both are stored as whole milliseconds. Dates use the proleptic Gregorian calendar, with the
-//! algorithms of Howard Hinnant, "chrono-compatible low-level date algorithms" (2013).
+//! Both are stored as whole milliseconds. The calendar is that of `jiff::civil`, which reads no
+//! clock and no time zone.
 
 mod point;
 
@@ -15,6 +15,8 @@ use super::typography::normalize_typography;
 use super::walk::Scalar;
 use crate::ErrorCode;
 use crate::limits::DURATION_MS_MAX;
+use jiff::SignedDuration;
+use jiff::civil::{self, DateTime};
 use std::fmt;
 
 /// A duration in milliseconds, at most 400 days. Displays as `1d12h`.
@@ -25,6 +27,8 @@ const SECOND_MS: u64 = 1_000;
 const MINUTE_MS: u64 = 60 * SECOND_MS;
 const HOUR_MS: u64 = 60 * MINUTE_MS;
 const DAY_MS: u64 = 24 * HOUR_MS;
+/// The origin of all times. `jiff::Timestamp` is not used, as it omits the last day of 9999.
+const UNIX_EPOCH: DateTime = civil::datetime(1970, 1, 1, 0, 0, 0, 0);
 
 /// The units that are displayed, from largest to smallest, each with its length in milliseconds.
 const UNITS: [(&str, u64); 5] =
@@ -424,39 +428,19 @@ impl Scalar for NotBefore {
     }
 }
 
-/// The number of days from 1970-01-01 to a date in the years 0 to 9999. The constants are those of
-/// Hinnant's algorithm, in which an era is 400 years and a year starts in March.
-fn days_from_civil(year: i64, month: i64, day: i64) -> i64 {
-    let year = if month <= 2 { year - 1 } else { year };
-    let era = year.div_euclid(400);
-    let year_of_era = year.rem_euclid(400);
-    let day_of_year = (153 * ((month + 9) % 12) + 2) / 5 + day - 1;
-    let day_of_era = year_of_era * 365 + year_of_era / 4 - year_of_era / 100 + day_of_year;
-    era * 146_097 + day_of_era - 719_468
-}
-
-/// The inverse of [`days_from_civil`]: returns the year, month and day.
-fn civil_from_days(days: i64) -> (i64, i64, i64) {
-    let days = days + 719_468;
-    let era = days.div_euclid(146_097);
-    let day_of_era = days.rem_euclid(146_097);
-    let year_of_era =
-        (day_of_era - day_of_era / 1_460 + day_of_era / 36_524 - day_of_era / 146_096) / 365;
-    let day_of_year = day_of_era - (365 * year_of_era + year_of_era / 4 - year_of_era / 100);
-    let shifted_month = (5 * day_of_year + 2) / 153;
-    let day = day_of_year - (153 * shifted_month + 2) / 5 + 1;
-    let month = if shifted_month < 10 { shifted_month + 3 } else { shifted_month - 9 };
-    (year_of_era + era * 400 + i64::from(month <= 2), month, day)
+/// The date and time in UTC at `wall_ms` after 1970, or at most the end of the year 9999.
+fn to_datetime(wall_ms: u64) -> DateTime {
+    UNIX_EPOCH.saturating_add(std::time::Duration::from_millis(wall_ms))
 }
 
 /// The range of days of the calendar month that contains `day`. Days are counted from 1970-01-01.
 #[must_use]
 pub fn days_of_month_containing(day: u32) -> std::ops::Range<u32> {
-    let (year, month, _) = civil_from_days(day.into());
-    let month_start = days_from_civil(year, month, 1);
-    let next_month_start = days_from_civil(year + month / 12, month % 12 + 1, 1);
-    let as_day = |days: i64| u32::try_from(days).unwrap_or(u32::MAX);
-    as_day(month_start)..as_day(next_month_start)
+    /// The calendar repeats after 400 years, so days after the year 9999 have a month too.
+    const CYCLE_DAYS: u32 = 146_097;
+    let date = to_datetime(u64::from(day % CYCLE_DAYS) * DAY_MS);
+    let first_day = day - u32::from(date.day().unsigned_abs() - 1);
+    first_day..first_day.saturating_add(date.days_in_month().unsigned_abs().into())
 }
 
 /// Parses an RFC 3339 timestamp into milliseconds since 1970. Returns `None` if it is invalid.
@@ -474,7 +458,7 @@ fn parse_rfc3339(text: &str) -> Result<u64, Issue> {
         Issue::new(ErrorCode::WrongType, message, fix)
     };
     let bytes = text.as_bytes();
-    let number_at = |start: usize, len: usize| -> Option<i64> {
+    let number_at = |start: usize, len: usize| -> Option<i16> {
         let digits = text.get(start..start + len)?;
         digits.bytes().all(|byte| byte.is_ascii_digit()).then(|| digits.parse().ok()).flatten()
     };
@@ -518,23 +502,15 @@ fn parse_rfc3339(text: &str) -> Result<u64, Issue> {
         let fix = format!("write {time}Z, or {time}+01:00 with your own offset from UTC");
         Issue::new(ErrorCode::BadUnit, message, fix)
     })?;
-    let is_leap_year = year % 4 == 0 && (year % 100 != 0 || year % 400 == 0);
-    let days_in_month = match month {
-        2 => 28 + i64::from(is_leap_year),
-        4 | 6 | 9 | 11 => 30,
-        _ => 31,
-    };
-    let is_valid_date = (1..=12).contains(&month) && (1..=days_in_month).contains(&day);
-    if !is_valid_date || hour > 23 || minute > 59 || second > 59 {
-        return Err(Issue::new(
-            ErrorCode::OutOfRange,
-            "there is no such date or time of day",
-            "check month, day, hours, minutes and seconds",
-        ));
-    }
-    let utc_minutes =
-        days_from_civil(year, month, day) * 1_440 + hour * 60 + minute - offset_minutes;
-    u64::try_from((utc_minutes * 60 + second) * 1_000 + fraction_ms)
+    // These fields have two digits.
+    let [month, day, hour, minute, second] = [month, day, hour, minute, second].map(|n| n as i8);
+    let datetime = DateTime::new(year, month, day, hour, minute, second, 0).map_err(|_| {
+        let fix = "check month, day, hours, minutes and seconds";
+        Issue::new(ErrorCode::OutOfRange, "there is no such date or time of day", fix)
+    })?;
+    let since_epoch =
+        datetime.duration_since(UNIX_EPOCH) - SignedDuration::from_mins(offset_minutes);
+    u64::try_from(since_epoch.as_millis() + i128::from(fraction_ms))
         .map_err(|_| Issue::new(ErrorCode::OutOfRange, "before 1970", "write a time in the future"))
 }
 
@@ -567,18 +543,8 @@ fn parse_offset_minutes(text: &str) -> Option<i64> {
 /// Formats milliseconds since 1970 as an RFC 3339 timestamp in UTC. A zero fraction is omitted.
 #[must_use]
 pub fn format_rfc3339(wall_ms: u64) -> String {
-    let days = wall_ms / DAY_MS;
-    let time_of_day_ms = wall_ms % DAY_MS;
-    // A u64 of milliseconds is at most 213 billion days: it fits an i64.
-    let (year, month, day) = civil_from_days(days as i64);
-    let hour = time_of_day_ms / HOUR_MS;
-    let minute = time_of_day_ms / MINUTE_MS % 60;
-    let second = time_of_day_ms / SECOND_MS % 60;
-    let timestamp = format!("{year:04}-{month:02}-{day:02}T{hour:02}:{minute:02}:{second:02}");
-    match wall_ms % SECOND_MS {
-        0 => format!("{timestamp}Z"),
-        fraction_ms => format!("{timestamp}.{fraction_ms:03}Z"),
-    }
+    let fraction_digits = if wall_ms.is_multiple_of(SECOND_MS) { 0 } else { 3 };
+    format!("{:.fraction_digits$}Z", to_datetime(wall_ms))
 }
 
 #[cfg(test)]

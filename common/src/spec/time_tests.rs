@@ -135,13 +135,35 @@ fn durations_above_400_days_can_be_formatted() {
     assert_eq!(format_rounded_duration(500 * DAY_MS + 61 * MINUTE_MS), "500d1h");
 }
 
+#[test]
+fn timestamps_have_no_or_three_fractional_digits() {
+    for (wall_ms, expected) in [
+        (0, "1970-01-01T00:00:00Z"),
+        (1_801_382_400_250, "2027-01-31T08:00:00.250Z"),
+        (YEAR_10000_WALL_MS - 1_000, "9999-12-31T23:59:59Z"),
+        (u64::MAX, "9999-12-31T23:59:59.999Z"),
+    ] {
+        assert_eq!(format_rfc3339(wall_ms), expected);
+    }
+}
+
+#[test]
+fn every_day_belongs_to_a_month() {
+    for (day, expected) in [
+        (0, 0..31),
+        // February 2000 and February 2100.
+        (11_016, 10_988..11_017),
+        (47_513, 47_513..47_541),
+        // January 10000.
+        (2_932_900, 2_932_897..2_932_928),
+        (u32::MAX, u32::MAX - 19..u32::MAX),
+    ] {
+        assert_eq!(days_of_month_containing(day), expected, "{day}");
+    }
+}
+
 /// 10000-01-01T00:00:00Z, the first time that RFC 3339 cannot express.
 const YEAR_10000_WALL_MS: u64 = 253_402_300_800_000;
-/// 0000-03-01, in days since 1970-01-01.
-const FIRST_TESTED_DAY: i64 = -719_468;
-/// 9999-12-31, in days since 1970-01-01. The end is exclusive, since the test also uses the next
-/// day.
-const TESTED_DAYS_END: i64 = 2_932_896;
 
 proptest! {
     #[test]
@@ -153,13 +175,6 @@ proptest! {
     #[test]
     fn timestamps_round_trip(wall_ms in 0..YEAR_10000_WALL_MS) {
         prop_assert_eq!(parse_rfc3339(&format_rfc3339(wall_ms)), Ok(wall_ms));
-    }
-
-    #[test]
-    fn dates_round_trip_and_increase_with_the_day(days in FIRST_TESTED_DAY..TESTED_DAYS_END) {
-        let (year, month, day) = civil_from_days(days);
-        prop_assert_eq!(days_from_civil(year, month, day), days);
-        prop_assert!(civil_from_days(days + 1) > (year, month, day));
     }
 
     #[test]

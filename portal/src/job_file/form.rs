@@ -4,14 +4,15 @@
 //! [`OTHER_FIELDS`].
 
 use super::line_formats::{LineFormat, MOUNTS, NOTIFICATIONS, OUTPUTS, PAIRS, SECRETS};
-use super::yaml::{needs_escape, to_flow_style};
-use super::{bare, get_mut, is_keyword, mapping, merge, node, scalar_text, take, text, to_yaml};
+use super::yaml::to_flow_style;
+use super::{bare, get_mut, mapping, merge, node, scalar_text, take, text, to_yaml};
 use crate::error::{Problem, Result, WebError};
 use std::collections::BTreeMap;
 use yard_common::ErrorCode;
 use yard_common::limits::SPEC_ENTRIES_MAX;
-use yard_common::spec::split_shell_words;
 use yard_common::spec::tree::{Node, Style, Value};
+use yard_common::spec::yaml::is_keyword;
+use yard_common::spec::{shell_quote, split_shell_words};
 
 /// The name of the input for the fields that have no other input.
 pub(crate) const OTHER_FIELDS: &str = "other";
@@ -241,7 +242,7 @@ impl Input {
         let value = match (&self.kind, &field.value) {
             (InputKind::Command, Value::List(words)) => {
                 let words: Option<Vec<String>> =
-                    words.iter().map(|word| scalar_text(word).map(quote_argument)).collect();
+                    words.iter().map(|word| scalar_text(word).map(shell_quote)).collect();
                 words?.join(" ")
             }
             (InputKind::Command, _) => scalar_text(field)?.into(),
@@ -277,9 +278,9 @@ impl Input {
     }
 }
 
-/// Quotes an argument for [`split_shell_words`], which has no backslash escapes.
-fn quote_argument(argument: &str) -> String {
-    yard_present::text::shell_quote(argument).replace(r"'\''", r#"'"'"'"#)
+/// Whether a text field of a form would alter a character.
+fn needs_escape(character: char) -> bool {
+    character.is_control() || matches!(character, '\u{2028}' | '\u{2029}' | '\u{feff}')
 }
 
 /// Whether two values are equal, except for quotes and the order of keys.

@@ -18,6 +18,7 @@ pub(crate) use yaml::to_yaml;
 use crate::error::{Problem, Result, WebError};
 use yard_common::ErrorCode;
 use yard_common::spec::tree::{self, Key, Node, Style, Value};
+use yard_common::spec::yaml::inline;
 use yard_common::spec::{Draft, JobSpec};
 
 /// The paths of the fields that hold parameters. A job's canonical JSON encodes the types of
@@ -59,9 +60,9 @@ pub(crate) fn from_canonical(json: &str) -> Result<Node> {
     Ok(root)
 }
 
-/// Builds a scalar from `text`. A keyword such as `null` is quoted, so that it is read as a string.
+/// Builds a string. A text such as `null` or `1.5` is quoted, so that it is read as a string.
 pub(crate) fn text(text: &str) -> Node {
-    let style = if is_keyword(text) { Style::Quoted } else { Style::Bare };
+    let style = if needs_quotes(text) { Style::Quoted } else { Style::Bare };
     node(Value::Scalar(text.into(), style))
 }
 
@@ -157,9 +158,8 @@ fn scalar_text(node: &Node) -> Option<&str> {
     }
 }
 
-/// Whether a job file reads this text as a keyword, such as `null`, unless it is in quotes.
-fn is_keyword(text: &str) -> bool {
-    matches!(text, "null" | "none" | "true" | "false")
+fn needs_quotes(text: &str) -> bool {
+    inline(text) != text
 }
 
 /// Parses a user's YAML, with the limits of a job file. Unlike [`parse`], also accepts a scalar or
@@ -180,7 +180,7 @@ fn parse_unchecked(text: &str) -> Result<Node> {
 
 fn remove_needless_quotes(node: &mut Node) {
     match &mut node.value {
-        Value::Scalar(text, style @ Style::Quoted) if !is_keyword(text) => *style = Style::Bare,
+        Value::Scalar(text, style @ Style::Quoted) if !needs_quotes(text) => *style = Style::Bare,
         Value::Scalar(..) => {}
         Value::List(items) => items.iter_mut().for_each(remove_needless_quotes),
         Value::Map(entries) => {

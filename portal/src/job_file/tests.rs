@@ -59,6 +59,15 @@ fn any_text_is_printed_so_that_the_job_file_parser_reads_it_back() {
 }
 
 #[test]
+fn strings_that_look_like_numbers_keep_their_quotes_in_a_clone_and_in_the_form() {
+    let yaml = "command: a\nnodes: 2\nenv:\n  A: \"1.50\"\n  B: \"1e3\"\n  C: \"2027-01-31\"\n";
+    let root = from_canonical(&JobSpec::from_yaml(yaml).unwrap().to_json()).unwrap();
+    for printed in [to_yaml(&root), to_yaml(&through_form(root))] {
+        assert!(yaml.lines().all(|line| printed.lines().any(|it| it == line)), "{printed}");
+    }
+}
+
+#[test]
 fn only_fields_without_their_own_form_input_are_shown_as_yaml() {
     let values = FormValues::from_job_file(parse(JOB_FILES[11]).unwrap());
     let names = ["outputs", "mounts", "notify", "image.ref", OTHER_FIELDS];

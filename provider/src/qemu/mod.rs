@@ -63,11 +63,8 @@ impl DriverSettings for Settings {
         if std::env::consts::ARCH != "x86_64" {
             return Err(invalid_request_error("the qemu provider needs an x86-64 host"));
         }
-        let search_path = std::env::var_os("PATH").unwrap_or_default();
         for program in [QEMU_PROGRAM, disk::QEMU_IMG] {
-            if !std::env::split_paths(&search_path)
-                .any(|directory| directory.join(program).is_file())
-            {
+            if which::which(program).is_err() {
                 return Err(invalid_request_error(format!(
                     "the qemu provider needs {program}; on Debian and Ubuntu, run: apt-get \
                      install qemu-system-x86 qemu-utils"

@@ -11,6 +11,7 @@ use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 use yard_common::spec::python::PythonOptions;
+use yard_common::spec::shell_quote;
 
 /// The variable by which the cached environment finds the overlay.
 const OVERLAY_VARIABLE: &str = "YARD_PYTHON_OVERLAY";
@@ -262,13 +263,11 @@ fn read_first_line(path: &Path) -> String {
 }
 
 fn uv_wrapper_script(uv: &Path, environment: &Path, options: &PythonOptions) -> String {
-    let shell_quote =
-        |path: &Path| format!("'{}'", path.display().to_string().replace('\'', r"'\''"));
     let extras = options.extras.iter().map(|name| format!("--extra={name}"));
     let groups = options.groups.iter().map(|name| format!("--group={name}"));
     let selection_flags = extras.chain(groups).collect::<Vec<_>>().join(" ");
-    let uv = shell_quote(uv);
-    let python = shell_quote(&environment.join("bin/python"));
+    let uv = shell_quote(&uv.to_string_lossy());
+    let python = shell_quote(&environment.join("bin/python").to_string_lossy());
     format!("#!/bin/bash\nuv={uv}\npython={python}\nselected=' {selection_flags} '\n{UV_WRAPPER}")
 }
 

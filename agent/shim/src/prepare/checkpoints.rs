@@ -7,6 +7,7 @@ use crate::limits::JOB_DIRECTORY_TIMEOUT_MS;
 use yard_agent_base::prepare_error::PrepareError;
 use yard_common::cause::PrepareStep;
 use yard_common::format_duration;
+use yard_common::spec::shell_quote;
 use yard_core::launch::CheckpointSettings;
 
 /// Provides the `yard` command, and creates the checkpoint directory.
@@ -25,8 +26,8 @@ impl Step for SetUpCheckpoints {
         let Some(directory) = sandbox.wrapper_directory().filter(|_| needs_wrapper) else {
             return Ok(());
         };
-        let quoted_program = sandbox.shim_input.settings.yard_executable.replace('\'', "'\\''");
-        let script = format!("#!/bin/sh\nexec '{quoted_program}' \"$@\"\n");
+        let program = shell_quote(&sandbox.shim_input.settings.yard_executable);
+        let script = format!("#!/bin/sh\nexec {program} \"$@\"\n");
         scripts::write_executable(&directory.join("yard"), &script, 0o500, &sandbox.account)
     }
 

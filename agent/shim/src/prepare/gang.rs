@@ -12,6 +12,7 @@ use crate::launch::{GangNode, Sandbox};
 use std::fs;
 use yard_agent_base::prepare_error::PrepareError;
 use yard_agent_base::shim_dir::STEP_SOCKET;
+use yard_common::spec::shell_quote;
 use yard_core::launch::StartMode;
 
 pub(super) struct SetUpGangFiles;
@@ -68,8 +69,7 @@ fn write_hostfile(
 /// The text of the script that replaces `ssh`. `program` is the path of `yard`, whose internal
 /// subcommand `shim-dial` passes the command to this node's shim.
 fn remote_shell_script(program: &str) -> String {
-    let quoted_program = program.replace('\'', "'\\''");
-    format!("#!/bin/sh\nexec '{quoted_program}' shim-dial \"$@\"\n")
+    format!("#!/bin/sh\nexec {} shim-dial \"$@\"\n", shell_quote(program))
 }
 
 #[cfg(test)]

@@ -5,6 +5,7 @@ use super::{Step, scripts};
 use crate::launch::Sandbox;
 use std::path::Path;
 use yard_agent_base::prepare_error::PrepareError;
+use yard_common::spec::shell_quote;
 
 pub(super) struct WriteWrappers;
 
@@ -32,5 +33,5 @@ impl Step for WriteWrappers {
 
 /// The body of a bash function that calls a program.
 fn bash_function_body(path: &str) -> String {
-    format!("() {{ '{}' \"$@\"; }}", path.replace('\'', "'\\''"))
+    format!("() {{ {} \"$@\"; }}", shell_quote(path))
 }

@@ -145,9 +145,7 @@ fn link_commands(state_directory: &Path) -> io::Result<PathBuf> {
     std::fs::create_dir_all(&directory)?;
     // Prefer the `yard` on `PATH`: unlike this process's own path, it stays valid after an upgrade.
     // Search from the end, since a job with `checkpoint` has a wrapper script at the start.
-    let search_path = std::env::var_os("PATH").unwrap_or_default();
-    let candidates = std::env::split_paths(&search_path).map(|directory| directory.join("yard"));
-    let program = Vec::from_iter(candidates).into_iter().rfind(|path| path.is_file());
+    let program = which::which_all("yard").ok().and_then(Iterator::last);
     let program = program.map_or_else(std::env::current_exe, Ok)?;
     for link in crate::command_names().into_iter().map(|name| directory.join(name)) {
         if !link.is_symlink() {

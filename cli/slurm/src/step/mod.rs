@@ -340,7 +340,7 @@ fn locate_program(mut command: Vec<String>, directory: &Path) -> Vec<String> {
     if let Some(program) = command.first_mut().filter(|program| !program.contains('/'))
         && rustix::fs::access(directory.join(&*program), rustix::fs::Access::EXEC_OK).is_ok()
         && directory.join(&*program).is_file()
-        && crate::links::find_on_search_path(program).is_none()
+        && which::which(&*program).is_err()
     {
         program.insert_str(0, "./");
     }

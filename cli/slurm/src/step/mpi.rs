@@ -48,11 +48,8 @@ pub(super) fn protocol(
 
 /// The protocol of the MPI library that `program` is linked against, if any.
 fn linked_protocol(program: &str, directory: &Path) -> Option<MpiProtocol> {
-    let path = if program.contains('/') {
-        directory.join(program)
-    } else {
-        crate::links::find_on_search_path(program)?
-    };
+    let path =
+        if program.contains('/') { directory.join(program) } else { which::which(program).ok()? };
     let mut file = path.is_file().then(|| File::open(path).ok())??;
     let mut magic = [0; 4];
     file.read_exact(&mut magic).ok().filter(|()| magic == *b"\x7fELF")?;

@@ -1,36 +1,21 @@
 //! Strips escape sequences and control characters from a job's logs. A terminal would act on them:
 //! move the cursor, change the window title, or send a reply as if the user had typed it. Only
 //! text, tabs, newlines and carriage returns remain.
+//!
+//! The parser is the state table of `anstyle-parse`. `anstream`'s filter is not enough for
+//! untrusted bytes: it passes C1 control characters, and an ESC that follows invalid UTF-8.
 
-/// The state of the escape sequence parser.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-enum ParserState {
-    /// Outside of any sequence.
-    #[default]
-    Text,
-    /// After an ESC byte.
-    AfterEscape,
-    /// Inside a control sequence (CSI), before its final byte.
-    ControlSequence,
-    /// Inside a control string (OSC, DCS, SOS, PM or APC), before its terminator.
-    ControlString,
-    /// After an ESC byte inside a control string, which may begin the terminator `ESC \`.
-    ControlStringEscape,
-    /// After [`C1_LEAD_BYTE`] inside a control string, which may begin the terminator U+009C.
-    ControlStringC1LeadByte,
-    /// After [`C1_LEAD_BYTE`]. The next byte decides whether the character is a C1 control.
-    AfterC1LeadByte,
-}
+use anstyle_parse::state::{State, state_change};
 
 /// A filter that strips escape sequences from one byte stream. A sequence may span chunks.
 #[derive(Clone, Debug, Default)]
 pub struct EscapeFilter {
-    state: ParserState,
+    state: State,
+    /// Whether the previous byte was [`C1_LEAD_BYTE`], which has not been written.
+    follows_lead_byte: bool,
 }
 
 const ESCAPE: u8 = 0x1b;
-const BELL: u8 = 0x07;
-const DELETE: u8 = 0x7f;
 /// The first byte of U+0080 to U+00BF in UTF-8. That range includes the C1 control characters,
 /// U+0080 to U+009F.
 const C1_LEAD_BYTE: u8 = 0xc2;
@@ -40,93 +25,45 @@ impl EscapeFilter {
     pub fn filter(&mut self, bytes: &[u8]) -> Vec<u8> {
         // Fast path: nearly all logs are plain text, and this scan is many times faster than the
         // parser.
-        if self.state == ParserState::Text && bytes.iter().copied().all(is_plain) {
+        let is_idle = self.state == State::Ground && !self.follows_lead_byte;
+        if is_idle && bytes.iter().copied().all(is_plain) {
             return bytes.to_vec();
         }
         let mut output = Vec::with_capacity(bytes.len());
-        for byte in bytes {
-            self.state = self.parse_byte(*byte, &mut output);
+        for &byte in bytes {
+            let follows_lead_byte = self.follows_lead_byte;
+            self.follows_lead_byte = byte == C1_LEAD_BYTE;
+            // A newline ends every sequence, so an unterminated one cannot hide the next lines.
+            if byte == b'\n' {
+                self.state = State::Ground;
+            }
+            if follows_lead_byte && (0x80..=0x9f).contains(&byte) {
+                // A C1 control character is short for an escape sequence (ECMA-48, section 5.3).
+                self.advance(ESCAPE);
+                self.advance(byte - 0x40);
+            } else if self.state == State::Ground && is_plain(byte) {
+                // Write the lead byte only together with its successor. Otherwise it could form a
+                // C1 control character with a later byte.
+                output.extend(follows_lead_byte.then_some(C1_LEAD_BYTE));
+                output.push(byte);
+            } else if byte.is_ascii() {
+                self.advance(byte);
+            }
         }
         output
     }
 
-    /// Parses one byte, appends it to `output` if it is text, and returns the next state.
-    fn parse_byte(&self, byte: u8, output: &mut Vec<u8>) -> ParserState {
-        match (self.state, byte) {
-            // A newline ends every sequence, so an unterminated one cannot hide the following
-            // lines.
-            (_, b'\n') => {
-                output.push(byte);
-                ParserState::Text
-            }
-            (ParserState::Text, _) => parse_text_byte(byte, output),
-            // C1 control characters: CSI (0x9b) starts a control sequence. DCS (0x90), SOS (0x98),
-            // OSC, PM and APC (0x9d to 0x9f) start a control string.
-            (ParserState::AfterC1LeadByte, 0x80..=0x9f) => match byte {
-                0x9b => ParserState::ControlSequence,
-                0x90 | 0x98 | 0x9d..=0x9f => ParserState::ControlString,
-                _ => ParserState::Text,
-            },
-            (ParserState::AfterC1LeadByte, _) => {
-                // Write the lead byte only together with its successor. Otherwise it could form a
-                // C1 control character with a later byte.
-                if is_plain(byte) {
-                    output.push(C1_LEAD_BYTE);
-                }
-                parse_text_byte(byte, output)
-            }
-            // After ESC, `[` starts a control sequence, and each of `]`, `P`, `X`, `^` and `_`
-            // starts a control string. The bytes from space to `/` continue the escape sequence,
-            // another ESC restarts it, and any other byte ends it.
-            (ParserState::AfterEscape | ParserState::ControlStringEscape, b'[') => {
-                ParserState::ControlSequence
-            }
-            (
-                ParserState::AfterEscape | ParserState::ControlStringEscape,
-                b']' | b'P' | b'X' | b'^' | b'_',
-            ) => ParserState::ControlString,
-            (ParserState::AfterEscape | ParserState::ControlStringEscape, b' '..=b'/' | ESCAPE) => {
-                ParserState::AfterEscape
-            }
-            (ParserState::AfterEscape | ParserState::ControlStringEscape, _) => ParserState::Text,
-            (ParserState::ControlSequence, b'@'..=b'~') => ParserState::Text,
-            (ParserState::ControlSequence, ESCAPE) => ParserState::AfterEscape,
-            (ParserState::ControlSequence, _) => ParserState::ControlSequence,
-            (ParserState::ControlStringC1LeadByte, 0x9c) => ParserState::Text,
-            (ParserState::ControlString | ParserState::ControlStringC1LeadByte, _) => match byte {
-                BELL => ParserState::Text,
-                ESCAPE => ParserState::ControlStringEscape,
-                C1_LEAD_BYTE => ParserState::ControlStringC1LeadByte,
-                _ => ParserState::ControlString,
-            },
+    fn advance(&mut self, byte: u8) {
+        match state_change(self.state, byte) {
+            (State::Anywhere, _) => {}
+            (state, _) => self.state = state,
         }
     }
 }
 
 /// Whether a byte outside of any sequence is always written unchanged.
 fn is_plain(byte: u8) -> bool {
-    match byte {
-        b'\t' | b'\n' | b'\r' => true,
-        0..=0x1f | DELETE | C1_LEAD_BYTE => false,
-        _ => true,
-    }
-}
-
-/// Parses one byte outside of any sequence, and returns the next state.
-fn parse_text_byte(byte: u8, output: &mut Vec<u8>) -> ParserState {
-    match byte {
-        ESCAPE => ParserState::AfterEscape,
-        C1_LEAD_BYTE => ParserState::AfterC1LeadByte,
-        b'\t' | b'\r' => {
-            output.push(byte);
-            ParserState::Text
-        }
-        0..=0x1f | DELETE => ParserState::Text,
-        _ => {
-            output.push(byte);
-            ParserState::Text
-        }
-    }
+    matches!(byte, b'\t' | b'\n' | b'\r') || !byte.is_ascii_control() && byte != C1_LEAD_BYTE
 }
 
 #[cfg(test)]
@@ -179,6 +116,11 @@ mod tests {
             let text = String::from_utf8_lossy(&output);
             assert!(!text.contains(char::is_control), "{separator:?}: {text:?}");
         }
+    }
+
+    #[test]
+    fn a_sequence_after_invalid_utf8_is_stripped() {
+        assert_eq!(EscapeFilter::default().filter(b"\xe2\x1b[2Ja\xc2\x1b[2Jb"), b"\xe2ab");
     }
 
     #[test]

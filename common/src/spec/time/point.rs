@@ -1,7 +1,7 @@
 //! Parses points in time as users write them. A result may be relative, or lack a time zone; the
 //! caller resolves it with its own clock and time zone.
 
-use super::{DAY_MS, DurationMs, HOUR_MS, MINUTE_MS, SECOND_MS};
+use super::{DurationMs, HOUR_MS, MINUTE_MS, SECOND_MS, to_datetime};
 use super::{parse_duration_with_units, parse_rfc3339, rfc3339_to_wall_ms, too_long_issue};
 use crate::ErrorCode;
 use crate::spec::problem::Issue;
@@ -115,8 +115,7 @@ fn strip_weekday_of_date(text: &str) -> Result<&str, Issue> {
     let date = rest.get(.."YYYY-MM-DD".len()).unwrap_or_default();
     let Some(weekday) = parse_weekday(name) else { return Ok(text) };
     let Some(midnight_ms) = rfc3339_to_wall_ms(&format!("{date}T00:00Z")) else { return Ok(text) };
-    // 1970-01-01 was a Thursday.
-    let actual_weekday = ((midnight_ms / DAY_MS + 3) % 7) as usize;
+    let actual_weekday = to_datetime(midnight_ms).weekday().to_monday_zero_offset() as usize;
     if weekday != actual_weekday {
         let message = format!("{date} is a {}", WEEKDAYS[actual_weekday]);
         return Err(Issue::new(ErrorCode::OutOfRange, message, "correct the weekday or the date"));

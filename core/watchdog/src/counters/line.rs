@@ -135,7 +135,8 @@ pub(super) fn parse(text: &str) -> Line {
     if !text.bytes().any(|byte| byte.is_ascii_digit()) {
         return Line::default();
     }
-    let tokens = tokenize(text);
+    let plain_text = anstream::adapter::strip_str(text).to_string();
+    let tokens = tokenize(&plain_text);
     let mut readings: Vec<Reading> = Vec::new();
     for index in 0..tokens.len() {
         let Some(reading) = read_counter(text, &tokens, index) else { continue };

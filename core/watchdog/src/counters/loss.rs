@@ -33,13 +33,10 @@ pub(super) fn find(line: &str) -> Option<Loss> {
     let is_name_part = |letter: char| letter.is_ascii_alphanumeric() || "_/".contains(letter);
     let mut follows_evaluation = false;
     let mut previous_name = String::new();
-    let mut rest = line;
-    while let Some(start) = rest.find(|letter: char| letter == '\x1b' || is_name_part(letter)) {
+    let plain_line = anstream::adapter::strip_str(line).to_string();
+    let mut rest = plain_line.as_str();
+    while let Some(start) = rest.find(is_name_part) {
         rest = &rest[start..];
-        if rest.starts_with('\x1b') {
-            rest = rest.split_once(|letter: char| letter.is_ascii_alphabetic())?.1;
-            continue;
-        }
         let (name, after) = rest.split_at(rest.find(|it| !is_name_part(it)).unwrap_or(rest.len()));
         let name = name.to_ascii_lowercase();
         let is_training_loss = match name.replace('/', "_").as_str() {

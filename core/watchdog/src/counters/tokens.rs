@@ -1,8 +1,7 @@
-//! Splits a log line into words, numbers and symbols, and drops terminal escape sequences.
+//! Splits a log line into words, numbers and symbols.
 
 /// The maximum number of tokens that are read from a line. Counters come early in their lines.
 const TOKENS_MAX: usize = 256;
-const ESCAPE: u8 = 0x1b;
 
 /// A part of a line.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -27,10 +26,6 @@ pub(super) fn tokenize(line: &str) -> Vec<Token<'_>> {
     while start < bytes.len() && tokens.len() < TOKENS_MAX {
         let rest = &bytes[start..];
         let (token, len) = match rest[0] {
-            ESCAPE => {
-                start += escape_sequence_len(rest);
-                continue;
-            }
             b'0'..=b'9' => read_number(rest),
             b'a'..=b'z' | b'A'..=b'Z' => {
                 let len = run_len(rest, |byte| byte.is_ascii_alphanumeric() || byte == b'_');
@@ -52,15 +47,6 @@ pub(super) fn tokenize(line: &str) -> Vec<Token<'_>> {
 
 fn run_len(bytes: &[u8], belongs: impl Fn(u8) -> bool) -> usize {
     bytes.iter().position(|byte| !belongs(*byte)).unwrap_or(bytes.len())
-}
-
-/// The length of the control sequence (ECMA-48) at the start of `bytes`.
-fn escape_sequence_len(bytes: &[u8]) -> usize {
-    match bytes.get(1) {
-        // Three bytes surround the parameters: the escape, the bracket and the final byte.
-        Some(b'[') => 3 + run_len(&bytes[2..], |byte| (0x20..0x40).contains(&byte)),
-        _ => 1,
-    }
 }
 
 /// Reads the number at the start of `bytes`. Returns its token and its length in bytes.

@@ -69,7 +69,8 @@ pub(super) fn read(text: &str) -> StreamReport {
     let mut readers: BTreeMap<Option<u32>, RankReader> = BTreeMap::new();
     let mut has_device_assertion = false;
     for line in text.split(is_line_end) {
-        let line = without_colors(&line[..line.floor_char_boundary(LINE_BYTES_MAX)]);
+        let line = &line[..line.floor_char_boundary(LINE_BYTES_MAX)];
+        let line = anstream::adapter::strip_str(line).to_string();
         let (rank, line) = split_rank_prefix(before_own_note(&line));
         if line.trim().is_empty() || report.launcher.read_line(line) {
             continue;
@@ -264,15 +265,4 @@ fn without_variable_words(line: &str) -> String {
     let words = line.split_whitespace().enumerate();
     let fixed = words.filter(|(index, word)| *index == 0 || !word.contains(is_variable));
     fixed.map(|(_, word)| word).collect::<Vec<_>>().join(" ")
-}
-
-/// Removes terminal escape sequences such as `ESC [ 31 m`.
-fn without_colors(line: &str) -> String {
-    let mut parts = line.split('\x1b');
-    let mut text = parts.next().unwrap_or_default().to_string();
-    for part in parts {
-        let end = part.split_once(|character: char| character.is_ascii_alphabetic());
-        text += end.map_or("", |(_, rest)| rest);
-    }
-    text
 }
