@@ -104,22 +104,3 @@ pub const BUCKET_OPTIONS: &str = "buckets.options";
 /// The capability to keep jobs from connecting to each other's loopback servers. A node reports it
 /// only if it lacks it.
 pub const PRIVATE_LOOPBACK: &str = "loopback.private";
-
-/// The major, minor and patch number of a version such as `0.5.0` or `0.5.0-rc1`.
-#[must_use]
-pub fn parse_version(version: &str) -> Option<[u32; 3]> {
-    let mut numbers = version.split(['.', '-', '+']).map(|number| number.parse().ok());
-    Some([numbers.next()??, numbers.next()??, numbers.next()??])
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn versions_compare_by_number() {
-        assert!(parse_version("0.10.0") > parse_version("0.9.3-rc1"));
-        assert_eq!(parse_version("0.9.3-rc1"), Some([0, 9, 3]));
-        assert_eq!([parse_version(""), parse_version("0.5")], [None, None]);
-    }
-}

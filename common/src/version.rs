@@ -1,6 +1,5 @@
 //! The versions of the programs that this one works with, and the refusal of older ones.
 
-use crate::capability::parse_version;
 use crate::id::FeatureLevel;
 use thiserror::Error;
 
@@ -32,9 +31,23 @@ pub fn check_peer(peer: &'static str, version: &str) -> Result<(), VersionTooOld
     Err(VersionTooOld { peer, version: version.into() })
 }
 
+/// The major, minor and patch number of a version such as `0.5.0` or `0.5.0-rc1`.
+#[must_use]
+pub fn parse_version(version: &str) -> Option<[u32; 3]> {
+    let mut numbers = version.split(['.', '-', '+']).map(|number| number.parse().ok());
+    Some([numbers.next()??, numbers.next()??, numbers.next()??])
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn versions_compare_by_number() {
+        assert!(parse_version("0.10.0") > parse_version("0.9.3-rc1"));
+        assert_eq!(parse_version("0.9.3-rc1"), Some([0, 9, 3]));
+        assert_eq!([parse_version(""), parse_version("0.5")], [None, None]);
+    }
 
     #[test]
     fn only_the_last_release_and_later_versions_are_accepted() {

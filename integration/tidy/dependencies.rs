@@ -84,9 +84,12 @@ const PURE_CRATE_PACKAGES: [(&str, &[&str]); 6] = [
         "common",
         &[
             "data-encoding",
+            "jiff",
             "minicbor",
             "regex-lite",
             "saphyr-parser",
+            "serde",
+            "serde-saphyr",
             "serde_json",
             "strsim",
             "thiserror",

@@ -16,7 +16,7 @@ use yard_agent_base::secret_files;
 use yard_agent_data::packages;
 use yard_agent_shim::prepare::can_create_job_mount_namespace;
 use yard_agent_volumes::mounts::VOLUME_KINDS;
-use yard_common::capability::{KNOWN_CAPABILITIES, Support};
+use yard_common::capability::ALWAYS_REPORTED;
 use yard_common::limits::LABEL_BYTES_MAX;
 use yard_common::spec::run::Launch;
 use yard_core::command::{Capability, capability};
@@ -43,11 +43,8 @@ pub(super) fn detect(
     job_search_path: &str,
     extra_capabilities: Vec<Capability>,
 ) -> Box<[Capability]> {
-    let built_in_capabilities = KNOWN_CAPABILITIES
-        .iter()
-        .filter(|known_capability| known_capability.support == Support::Always);
-    let built_in_capabilities = built_in_capabilities.map(|known_capability| Capability {
-        name: known_capability.name.into(),
+    let built_in_capabilities = ALWAYS_REPORTED.into_iter().map(|name| Capability {
+        name: name.into(),
         details: "".into(),
         unavailable_reason: None,
     });
@@ -243,12 +240,9 @@ mod tests {
         std::os::unix::fs::symlink("/bin/sh", tools_dir.path().join("mpirun")).unwrap();
         let with_mpirun = detect(&job_search_path, vec![gang_capability(&Ok(7_101))]);
         assert_eq!(check_capabilities(&with_mpirun, yard_core::feature::FEATURE_LEVEL_MIN), Ok(()));
-        let is_built_in = |name: &str| {
-            KNOWN_CAPABILITIES.iter().any(|known_capability| {
-                known_capability.name == name && known_capability.support == Support::Always
-            })
-        };
-        assert!(with_mpirun.iter().any(|capability| *capability.name == *capability::LAUNCH));
+        let is_built_in = |name: &str| ALWAYS_REPORTED.contains(&name);
+        let built_in = with_mpirun.iter().filter(|capability| is_built_in(&capability.name));
+        assert_eq!(built_in.count(), ALWAYS_REPORTED.len());
         let detected_capabilities =
             with_mpirun.iter().filter(|capability| !is_built_in(&capability.name));
         let names_and_details: Vec<_> = detected_capabilities

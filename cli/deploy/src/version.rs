@@ -1,8 +1,7 @@
 //! The version of a `yard` program.
 
 use std::fmt;
-use yard_common::capability::parse_version;
-use yard_common::version::check_peer;
+use yard_common::version::{check_peer, parse_version};
 
 /// What `yard --version` prints.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -33,8 +33,6 @@ pub(super) struct Backup {
     version: String,
     /// The cluster's feature level.
     feature_level: u32,
-    /// Whether restored jobs can resume from managed checkpoints that are newer than the backup.
-    adopts_newer_checkpoints: bool,
     /// The version of the file format.
     format: Option<u8>,
     /// Whether no data is missing.
@@ -91,7 +89,6 @@ impl Backup {
             members: coordinators.map(|(id, address)| Coordinator { id: id.0, address }).collect(),
             version: header.program_version.clone(),
             feature_level: header.feature_level.0,
-            adopts_newer_checkpoints: header.adopts_newer_checkpoints(),
             format: report.format,
             complete: report.is_complete(),
             secrets: report.secret_count,

@@ -342,7 +342,7 @@ mod tests {
             last_applied: Position { leader, index: LogIndex(900) },
             created_wall_ms,
             program_version: "0.1.0".into(),
-            feature_level: feature::INITIAL,
+            feature_level: feature::FEATURE_LEVEL_MIN,
             coordinators: vec![(MemberId(1), "a:1".into()), (MemberId(4), "b:1".into())],
             job_count: 0,
             unfinished_job_count: 0,

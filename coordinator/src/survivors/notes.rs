@@ -10,7 +10,6 @@ use yard_coordinator_files::backup::format_job_list;
 use yard_core::checkpoints::{
     DurableStorage, Survivor, SurvivorSearch, SurvivorVerdict, UnusableReason,
 };
-use yard_core::feature;
 use yard_core::state::State;
 use yard_present::text;
 use yard_present::view::remark;
@@ -146,9 +145,7 @@ fn describe(
             survivor.record.stored_part_count
         ),
         UnusableReason::NotReported => "the job reported no step for its files".into(),
-        UnusableReason::FeatureLevel => {
-            format!("the backup was below feature level {}", feature::SURVIVING_CHECKPOINTS)
-        }
+        UnusableReason::FeatureLevel => "the restore did not search for newer checkpoints".into(),
         UnusableReason::NotNewest => "the job had a newer one".into(),
     };
     let parts = || survivor.parts.values();

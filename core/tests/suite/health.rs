@@ -109,8 +109,8 @@ fn the_largest_host_is_accepted_at_the_level_of_the_previous_release() {
         Interface { name, address, prefix_len: 24, speed_mbit: 0, rdma_device: None }
     };
     let subnets = (0..64).map(|number| subnet(number, [10, 0, number, 1].into()).to_capability());
-    let features = capability::KNOWN_CAPABILITIES.iter().map(|known| Capability {
-        name: known.name.into(),
+    let features = capability::ALWAYS_REPORTED.into_iter().map(|name| Capability {
+        name: name.into(),
         details: "".into(),
         unavailable_reason: None,
     });

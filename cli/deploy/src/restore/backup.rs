@@ -28,9 +28,6 @@ pub(super) struct Summary {
     #[serde(default)]
     source: String,
     pub(super) made: String,
-    pub(super) feature_level: u32,
-    /// `None` if the program is too old to report it.
-    pub(super) adopts_newer_checkpoints: Option<bool>,
     pub(super) jobs_live: u64,
     pub(super) nodes: u64,
     pub(super) secrets: u64,

@@ -294,13 +294,6 @@ fn describe_effects(deployment: &Deployment<'_>, backup: &Summary, address: &str
     ));
     console
         .line("Later jobs, users and settings are lost. Running tasks restart from a checkpoint.");
-    if backup.adopts_newer_checkpoints == Some(false) {
-        console.warn(&format!(
-            "the backup is at feature level {}, so jobs resume from the managed checkpoints that \
-             it lists; newer ones are only kept",
-            backup.feature_level
-        ));
-    }
     if backup.members.iter().all(|member| member.address != address) {
         console.note(&format!(
             "afterwards, other users must run `yard --address {address} cluster status` once, and \

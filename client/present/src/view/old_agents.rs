@@ -4,7 +4,7 @@
 use super::doctor::{Finding, finding};
 use crate::text;
 use std::collections::BTreeMap;
-use yard_common::capability::parse_version;
+use yard_common::version::parse_version;
 use yard_proto::v1;
 
 /// The maximum number of nodes that one finding lists by name.

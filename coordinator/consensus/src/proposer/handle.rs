@@ -193,8 +193,8 @@ impl RaftHandle {
     /// If the level is too low.
     pub fn check_feature_level(&self, command: &Command) -> Result<(), Rejection> {
         let required_level = (self.0.build.codec.required_level)(command);
-        // Every cluster has the initial level, which most commands need, so skip reading the state.
-        if required_level == feature::INITIAL {
+        // A leader's state has at least this level, which most commands need, so skip reading it.
+        if required_level <= feature::FEATURE_LEVEL_MIN {
             return Ok(());
         }
         let (_, state) = self.state();

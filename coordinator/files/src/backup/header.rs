@@ -54,13 +54,6 @@ pub struct BackupHeader {
 }
 
 impl BackupHeader {
-    /// Whether a cluster that is restored from this backup resumes its jobs from managed
-    /// checkpoints that are newer than the backup.
-    #[must_use]
-    pub fn adopts_newer_checkpoints(&self) -> bool {
-        self.feature_level >= yard_core::feature::SURVIVING_CHECKPOINTS
-    }
-
     /// The header for a backup of `state`. `coordinators` has each coordinator's address.
     pub fn from_state(
         cluster: ClusterId,

@@ -49,7 +49,7 @@ impl Api {
         if let Some((task, _)) = state.managed_task_of(allocation)
             && state.awaits_survivor_search(&state.jobs[task.job])
         {
-            plan = ResumePlan::waiting(task, survivors::wait_reason(self, &state));
+            plan = ResumePlan::waiting(survivors::wait_reason(self, &state));
         } else if plan.checkpoint.is_none() && !plan.is_chosen_unavailable {
             // The task has no checkpoint of its own, but `checkpoint.from` may name another job's.
             plan = self.add_checkpoint_of_source_job(state, node, allocation, plan).await?;

@@ -187,11 +187,8 @@ fn overlapping_attempts_warning(
     checkpoint: &Checkpoint,
     compiled: &CompiledJob,
 ) -> Option<Warning> {
-    // Below the feature level `feature::RECOVERY`, `compiled.checkpoint` is `None`. No warning is
-    // given then, because the suggested fixes are not available.
     let may_overlap = checkpoint.mode == CheckpointMode::Simple
-        && compiled.isolation.class == IsolationClass::Fenced
-        && compiled.checkpoint.is_some();
+        && compiled.isolation.class == IsolationClass::Fenced;
     // With `checkpoint.format`, no warning is needed: all attempts must share one directory, and
     // the shim verifies its files before each attempt.
     (may_overlap && checkpoint.format.is_none() && !checkpoint.has_snapshots()).then(|| {
@@ -230,9 +227,9 @@ mod tests {
     use yard_core::compile::{CompileContext, compile};
     use yard_core::feature;
 
-    fn suggested_fixes(yaml: &str, level: FeatureLevel) -> String {
+    fn suggested_fixes(yaml: &str) -> String {
         let spec = JobSpec::from_yaml(yaml).unwrap_or_else(|problems| panic!("{problems}"));
-        let compiled = compile(&spec, &CompileContext::EMPTY).restricted_to_level(level);
+        let compiled = compile(&spec, &CompileContext::EMPTY);
         let refusals = super::super::submit::wrong_results::problems(&spec, &compiled);
         let refusals = refusals.into_iter().map(|(_, problem)| problem);
         let findings = submission_warnings(&spec, &compiled).into_iter().chain(refusals);
@@ -298,16 +295,12 @@ mod tests {
             (resume_flag_yaml, "command: |\n  cd a\n  t \"$@\"", ""),
         ] {
             let actual_fixes =
-                suggested_fixes(&format!("{common_yaml}{case_yaml}"), feature::RESULTS);
+                suggested_fixes(&format!("{common_yaml}{case_yaml}"));
             assert!(
                 actual_fixes.contains(expected_fix)
                     && actual_fixes.is_empty() == expected_fix.is_empty(),
                 "{case_yaml}: {actual_fixes}"
             );
         }
-        // Below the feature level `RESULTS`, tasks do not get their own checkpoint directories.
-        let fixes_at_older_level =
-            suggested_fixes(&format!("{sweep_yaml}checkpoint: /c\ncommand: t"), feature::IMAGES);
-        assert!(fixes_at_older_level.contains("$YARD_TASK_INDEX"), "{fixes_at_older_level}");
     }
 }

@@ -479,7 +479,6 @@ impl Api {
             sources,
             cache_account,
             packages_sha256,
-            level,
         };
         let mut compiled = compile(spec, &context).restricted_to_level(level);
         compiled.owner_secrets = owner_secrets;
