@@ -16,7 +16,7 @@ use super::nearest::closest_match;
 use super::problem::{Issue, Problems, escaped_excerpt};
 use super::scalar::{UNLIMITED_KEYWORDS, check_decimal, check_unambiguous};
 use super::tree::{Key, Location, Node, Style, Value, issue_to_problem};
-use super::typography::normalize_typography;
+use super::typography::{is_typographic_quote, normalize_typography};
 use crate::limits::SPEC_ENTRIES_MAX;
 use crate::{Diagnostic, ErrorCode};
 use std::borrow::Cow;
@@ -313,6 +313,10 @@ impl Walk {
                 match ambiguity_check {
                     Err(issue) => issue,
                     Ok(()) if mode == ReadMode::Text => return Some(text.into()),
+                    Ok(()) if text.contains(is_typographic_quote) => {
+                        let fix = "remove them, or write plain quotes: \"";
+                        Issue::new(ErrorCode::Syntax, "the value has typographic quotes", fix)
+                    }
                     Ok(()) => return Some(normalize_typography(text)),
                 }
             }
