@@ -86,8 +86,8 @@ fn load_credential(
     };
     credential.map(Some).map_err(|error| {
         let fix = format!(
-            "{CREDENTIAL_VARIABLE} takes the whole credential, and {CREDENTIAL_FILE_VARIABLE} the path of \
-             its file"
+            "{CREDENTIAL_VARIABLE} takes the whole credential, and {CREDENTIAL_FILE_VARIABLE} the \
+             path of its file"
         );
         Error::invalid(format!("cannot use {variable}: {}", format_error_chain(&error)), fix)
     })

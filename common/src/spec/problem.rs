@@ -11,8 +11,8 @@ use std::fmt;
 /// The length to which [`escaped_excerpt`] truncates a text, in characters.
 const EXCERPT_CHARS_MAX: usize = 60;
 
-/// A [`Diagnostic`] without its location, field and value. The parser of a single value returns this
-/// type, because it does not know that context.
+/// A [`Diagnostic`] without its location, field and value. The parser of a single value returns
+/// this type, because it does not know that context.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Issue {
     pub(crate) code: ErrorCode,

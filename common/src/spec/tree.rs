@@ -290,8 +290,8 @@ pub(crate) fn decode_text<'a>(bytes: &'a [u8], problems: &mut Problems) -> Optio
     Some(text)
 }
 
-/// Turns an [`Issue`], which describes a mistake without its context, into a [`Diagnostic`] by adding
-/// the location, field and value.
+/// Turns an [`Issue`], which describes a mistake without its context, into a [`Diagnostic`] by
+/// adding the location, field and value.
 pub(crate) fn issue_to_problem(
     issue: Issue,
     location: Location,

@@ -201,8 +201,8 @@ proptest! {
             format!("{{command: a, {key}: 1}}")
         };
         if let Err(problems) = JobSpec::from_yaml(&text) {
-            let unknown_fields =
-                problems.list().iter().filter(|problem| problem.error_code() == Some(ErrorCode::UnknownField));
+            let code = Some(ErrorCode::UnknownField);
+            let unknown_fields = problems.list().iter().filter(|it| it.error_code() == code);
             for nearest in unknown_fields.filter_map(|problem| problem.nearest.as_deref()) {
                 let last_key = nearest.rsplit('.').next().unwrap();
                 prop_assert!(defaults_file_text().contains(&format!("{last_key}:")), "{nearest}");

@@ -12,7 +12,7 @@ use yard_present::text;
 use yard_proto::v1;
 use yard_runtime::download::{
     DownloadProgress, FileContent, FileContents, FileRequest, ListingPage, LocatedEntry,
-    RemoteDirectory, RemoteEntryKind, join_relative, locate,
+    RemoteDirectory, RemoteEntryKind, RemoteError, join_relative, locate,
 };
 
 /// The entries of an attempt's log directory that hold its outputs and the node's record of them.
