@@ -22,7 +22,8 @@
 //! - `heartbeat`: the heartbeat interval and the lease that suit the size of a cluster
 //! - `unix_account`: the names and UIDs of the accounts that agents and `yard deploy` create
 //! - `limits`: the limits that several crates share, with compile-time checks of their relations
-//! - `log_labels`: the labels that identify a node's messages in a job's logs
+//! - `log_labels`: the prefixes of a node's lines in a job's logs, and of batch scoring warnings
+//! - `node_event`: a node's typed messages about an attempt, such as lost writes
 //! - `code`: error codes, not a job's code; each has a page in `docs/errors`
 //!
 //! Types that are stored (in the log, in snapshots, by an agent) have numbered fields (`#[n(..)]`).
@@ -49,6 +50,8 @@ pub mod limits;
 #[doc(hidden)]
 pub mod log_labels;
 pub mod name;
+#[doc(hidden)]
+pub mod node_event;
 pub mod reason;
 pub mod spec;
 pub mod state;
