@@ -298,18 +298,15 @@ pub const CHECKPOINT_WAIT_MS_MAX: u64 = 3_600 * 1_000;
 /// How many parts of checkpoints from before a restore a node reports at a time. It keeps any
 /// further ones, and reports them once earlier ones are adopted or deleted.
 pub const SURVIVING_PARTS_MAX: usize = 4_096;
-/// The prefix of checkpoint messages in the log of the prepare steps. `yard why` searches for it.
+/// The prefix of messages about checkpoints.
 pub const CHECKPOINT_NOTE_PREFIX: &str = "checkpoint: ";
-/// Follows [`CHECKPOINT_NOTE_PREFIX`] in a node's warning about where an attempt starts, and
-/// precedes the attempt's number. `yard why` searches for it. Released agents write this text, so
-/// it must not change.
-pub const CHECKPOINT_START_WARNING_PREFIX: &str = "warning: attempt ";
-/// Follows [`CHECKPOINT_NOTE_PREFIX`] in both warnings about an attempt that started over: the
-/// node's, and the one that names the kept checkpoint. `yard why` prints only one of them.
-#[doc(hidden)]
-pub const CHECKPOINT_START_OVER_PREFIX: &str = "the job did not continue from ";
-/// The prefix of messages about the container image in the same log. `yard run` searches for it.
+/// The prefix of messages about the container image.
 pub const IMAGE_NOTE_PREFIX: &str = "image: ";
+/// The longest text of a node's event that is recorded. The job's log has the whole text.
+pub const NODE_EVENT_TEXT_BYTES_MAX: usize = 1_024;
+/// The size of an attempt's findings file at which a node stops recording events. The last quarter
+/// is reserved for write losses.
+pub const NODE_EVENTS_BYTES_MAX: usize = 16 * 1_024;
 
 // --- Code -----------------------------------------------------------------------------------
 

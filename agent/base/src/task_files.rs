@@ -4,12 +4,15 @@
 //! following a symlink that a user planted.
 
 use crate::account::Account;
+use crate::logs::FINDINGS_FILE;
 use crate::prepare_error::PrepareError;
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use yard_agent_sys as sys;
+use yard_common::limits::NODE_EVENTS_BYTES_MAX;
+use yard_common::node_event::{EventKind, NodeEvent};
 
 /// The location of the logs of one attempt on this node.
 #[derive(Clone, Debug)]
@@ -75,6 +78,26 @@ impl TaskLogFiles {
     }
 }
 
+/// Records an event in the findings file of the attempt with this log directory.
+pub fn record_event(log_directory: &Path, event: &NodeEvent) {
+    if let Ok(findings) = open_for_appending(&log_directory.join(FINDINGS_FILE)) {
+        append_event(&findings, event);
+    }
+}
+
+/// Appends an event to a findings file, unless that is full. Errors are ignored: a full disk must
+/// not fail the task.
+pub fn append_event(mut findings: &File, event: &NodeEvent) {
+    let record = event.record();
+    let reserved_bytes =
+        if event.kind == EventKind::WriteLoss { 0 } else { NODE_EVENTS_BYTES_MAX / 4 };
+    let free_bytes = |size: u64| (NODE_EVENTS_BYTES_MAX as u64).saturating_sub(size);
+    let needed_bytes = (record.len() + reserved_bytes) as u64;
+    if findings.metadata().is_ok_and(|metadata| needed_bytes <= free_bytes(metadata.len())) {
+        let _ = findings.write_all(record.as_bytes());
+    }
+}
+
 /// Opens a log file for appending, and creates it if it is missing.
 pub fn open_for_appending(path: &Path) -> io::Result<File> {
     let mut options = OpenOptions::new();
@@ -103,6 +126,18 @@ pub fn create_directories(path: &Path, mode: u32) -> Result<(), PrepareError> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn other_events_leave_space_for_write_losses_within_the_limit() {
+        let directory = tempfile::tempdir().unwrap();
+        let loss = EventKind::WriteLoss.warning("mounts: /a: writes may be lost");
+        for event in [&EventKind::Checkpoint.note("a"), &loss] {
+            (0..1_000).for_each(|_| record_event(directory.path(), event));
+        }
+        let findings = fs::read_to_string(directory.path().join(FINDINGS_FILE)).unwrap();
+        assert!(findings.len() <= NODE_EVENTS_BYTES_MAX);
+        assert_eq!(NodeEvent::parse_records(&findings).last(), Some(loss));
+    }
     use std::os::unix::fs::MetadataExt;
 
     #[test]

@@ -17,13 +17,13 @@ use yard_agent_base::paths::Paths;
 use yard_agent_base::shim_dir::{
     CAPTURED_PART_FILE, LAST_CAPTURE_FILE, LAST_SAVE_FILE, SHIM_INPUT_FILE, SNAPSHOT_PLAN_FILE,
 };
-use yard_agent_base::task_files::open_for_appending;
+use yard_agent_base::task_files::{open_for_appending, record_event};
 use yard_agent_shim::checkpoints::managed::{self, Directories, Request, Scope, Survey};
 use yard_agent_shim::checkpoints::snapshot::{SnapshotRequest, name_of};
 use yard_agent_shim::launch::ShimInput;
 use yard_agent_shim::shim::{checkpoint_accepted_at, read_checkpoint};
 use yard_common::id::NodeId;
-use yard_common::limits::CHECKPOINT_NOTE_PREFIX;
+use yard_common::node_event::{EventKind, NodeEvent};
 use yard_core::agent::AssignmentId;
 use yard_core::checkpoints::ReportedCheckpoint;
 use yard_core::feature;
@@ -217,26 +217,24 @@ impl CheckpointDirectory {
         self.run(&Request::Snapshot(self.shim_dir.clone(), request), archive).await
     }
 
-    /// Like [`CheckpointDirectory::note`], but marks the message as a warning.
+    /// Reports a warning about checkpoints.
     pub(crate) fn warn(&self, message: &str) {
-        self.note(&format!("warning: {message}"));
+        self.report(&EventKind::Checkpoint.warning(message));
     }
 
-    /// Writes a note to the stderr log of the gang's rank 0, where users look for it. Uses
-    /// `prepare.err` instead if this node has no such log, or the log cannot take a second writer.
+    /// Reports a note about checkpoints.
     pub(crate) fn note(&self, message: &str) {
-        write_note(&self.shim_input, &self.log_dir, &format!("{CHECKPOINT_NOTE_PREFIX}{message}"));
+        self.report(&EventKind::Checkpoint.note(message));
     }
 
-    /// Like [`CheckpointDirectory::note`], but also writes to `prepare.err`, which `yard why`
-    /// quotes.
-    pub(crate) fn lasting_note(&self, message: &str) {
-        // A message may contain the name of a file.
-        let message = message.replace('\n', " ");
-        self.note(&message);
-        let line = format!("{CHECKPOINT_NOTE_PREFIX}{message}\n");
-        let path = self.log_dir.join("prepare.err");
-        let _ = open_for_appending(&path).and_then(|mut file| file.write_all(line.as_bytes()));
+    /// Calls [`report_event`] for this attempt.
+    pub(crate) fn report(&self, event: &NodeEvent) {
+        report_event(&self.shim_input, &self.log_dir, event);
+    }
+
+    /// Prints a note that is soon outdated, and so is not recorded for `yard why`.
+    pub(crate) fn print_progress(&self, message: &str) {
+        print_event(&self.shim_input, &self.log_dir, &EventKind::Checkpoint.note(message));
     }
 
     fn scope(&self, on_node: &Path, in_job: &Path, checkpoint: Option<(&str, u64)>) -> Scope {
@@ -287,14 +285,21 @@ impl ArchiveProcess {
     }
 }
 
-/// Writes a note to an attempt's logs. See [`CheckpointDirectory::note`].
-pub(crate) fn write_note(shim_input: &ShimInput, log_dir: &Path, message: &str) {
+/// Records an event of an attempt for `yard why`, and prints it in the attempt's logs.
+pub(crate) fn report_event(shim_input: &ShimInput, log_dir: &Path, event: &NodeEvent) {
+    record_event(log_dir, event);
+    print_event(shim_input, log_dir, event);
+}
+
+/// Writes an event to the stderr log of the gang's rank 0, where users look for it. Uses
+/// `prepare.err` instead if this node has no such log, or the log cannot take a second writer.
+fn print_event(shim_input: &ShimInput, log_dir: &Path, event: &NodeEvent) {
     // Without hole punching, a rank's log has segments, which allow only one writer.
     let rank_log = log_dir.join("0.err");
     // A rank's stderr log exists only once the rank has written to it.
     let has_rank = rank_log.exists() || log_dir.join("0.out").exists();
     let can_append = !shim_input.settings.lacks_hole_punching && has_rank;
     let path = if can_append { rank_log } else { log_dir.join("prepare.err") };
-    let line = format!("yard: {message}\n");
+    let line = event.log_line();
     let _ = open_for_appending(&path).and_then(|mut file| file.write_all(line.as_bytes()));
 }

@@ -17,7 +17,7 @@ pub(crate) mod late_files;
 pub(crate) mod snapshot;
 
 pub(crate) use capture::{CaptureDestination, TryResult, try_capture};
-pub(crate) use directory::{ArchiveProcess, CheckpointDirectory, write_note};
+pub(crate) use directory::{ArchiveProcess, CheckpointDirectory, report_event};
 
 use crate::checkpoint_store::{ArchiveStore, NewArchive};
 use crate::cluster::{Cluster, link};

@@ -39,8 +39,8 @@ pub(crate) async fn watch(cluster: &Cluster, directory: &CheckpointDirectory, id
             }
             Err(error) => {
                 if !std::mem::replace(&mut has_warned, true) {
-                    directory.lasting_note(&format!(
-                        "warning: cannot scan checkpoint.path, so no snapshot is taken: {error}"
+                    directory.warn(&format!(
+                        "cannot scan checkpoint.path, so no snapshot is taken: {error}"
                     ));
                 }
                 sleep(WATCH_RETRY_DELAY).await;
@@ -56,7 +56,7 @@ pub(crate) async fn announce(
     assignment: AssignmentId,
     news: News,
 ) -> News {
-    news.notes.iter().for_each(|note| directory.lasting_note(note));
+    news.notes.iter().for_each(|note| directory.report(note));
     if let Some(sequence) = news.sequence {
         let has_exited = news.has_exited;
         directory.record_save();

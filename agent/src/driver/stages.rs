@@ -14,10 +14,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write;
 use tokio::sync::mpsc;
 use tokio::sync::mpsc::error::TrySendError;
-use yard_agent_base::task_files::open_for_appending;
+use yard_agent_base::task_files::{open_for_appending, record_event};
 use yard_agent_shim::launch::{AssignmentDetails, ShimInput};
 use yard_common::cause::{Fault, PrepareStep};
 use yard_common::limits::CHECKPOINT_WAIT_MS_MAX;
+use yard_common::node_event::EventKind;
 use yard_core::agent::{AssignmentId, DesiredPhase, Input, ShimEvent};
 
 /// The timeout for saving, in milliseconds. Data that is not saved in time is reported as lost.
@@ -265,6 +266,9 @@ impl EventLoop {
             // Show the losses in the logs of the last task.
             let file = open_for_appending(&log_directory.join("prepare.err"));
             let _ = file.and_then(|mut file| writeln!(file, "{}", loss_messages.join("\n")));
+            for message in loss_messages {
+                record_event(&log_directory, &EventKind::WriteLoss.warning(message));
+            }
         }
         if self.staging.saving.remove(&id).is_some() {
             self.automaton_inputs.extend(loss_messages.first().map(|_| Input::WritesLost(id)));

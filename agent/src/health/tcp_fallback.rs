@@ -14,7 +14,7 @@ use yard_agent_base::paths::Paths;
 use yard_agent_base::shim_dir::{NCCL_RAS_PORT_FILE, SHIM_INPUT_FILE};
 use yard_agent_shim::launch::ShimInput;
 use yard_agent_shim::samples::{RunningAssignment, UsageSampler};
-use yard_common::log_labels::WARNING_PREFIX;
+use yard_common::node_event::EventKind;
 use yard_core::agent::AssignmentId;
 
 /// The PCI vendor of the Elastic Fabric Adapter.
@@ -87,7 +87,7 @@ impl TransportChecks {
         // Ranks that have exited meanwhile have closed their devices.
         if !pids.iter().any(|pid| has_rdma_device_open(*pid)) && has_nccl() {
             let log = JobLog::for_task(paths, &input, running.chain_position as usize)?;
-            log.append(&network.warning(&input.settings.node_name));
+            log.report(&EventKind::General.warning(network.warning(&input.settings.node_name)));
         }
         Some(Outcome::Checked)
     }
@@ -106,7 +106,7 @@ impl FastNetwork {
             FastNetwork::Efa => ("EFA", "libfabric and aws-ofi-nccl in LD_LIBRARY_PATH"),
         };
         format!(
-            "{WARNING_PREFIX}NCCL uses TCP, although {node} has {name}, so the job may be much \
+            "NCCL uses TCP, although {node} has {name}, so the job may be much \
              slower; the ranks need {fix}, and NCCL_DEBUG=INFO shows why NCCL chose sockets"
         )
     }

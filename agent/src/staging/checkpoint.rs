@@ -18,10 +18,9 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, SystemTime};
 use tokio::time::{Instant, sleep, timeout};
-use yard_agent_shim::checkpoints::managed::{Request, Survey, write_resume_choice};
+use yard_agent_shim::checkpoints::managed::{Request, ResumeNotes, Survey, write_resume_choice};
 use yard_agent_shim::checkpoints::snapshot::{News, SnapshotRequest};
 use yard_common::cause::PrepareStep;
-use yard_common::limits::CHECKPOINT_START_WARNING_PREFIX;
 use yard_convert::wire::Payload;
 use yard_core::checkpoints::{
     CheckpointEvent, NodeWork, ResumePlan, ResumePoint, SaveStatus, SkipReason,
@@ -128,7 +127,7 @@ impl Stage for LastScanStage {
                 && let Ok(News { notes, .. }) =
                     directory.run_snapshot(SnapshotRequest::Finish, None).await
             {
-                notes.iter().for_each(|note| directory.lasting_note(note));
+                notes.iter().for_each(|note| directory.report(note));
             }
             Vec::new()
         })
@@ -225,7 +224,7 @@ async fn restore(
         let plan = request_plan(staged).await?;
         if let Some(reason) = &plan.wait_reason {
             if !has_waited && staged.shim_input.assignment.node_rank == 0 {
-                directory.note(reason);
+                directory.print_progress(reason);
             }
             has_waited = true;
             sleep(RESTORE_RETRY_DELAY).await;
@@ -293,11 +292,11 @@ async fn finish_restore(
     // The restored files are in an archive already. Mark them as captured, so that they do not
     // count as new files when the ranks exit.
     directory.record_capture(SystemTime::now(), checkpoint);
-    let mut notes = Vec::new();
+    let mut notes = ResumeNotes::default();
     if staged.shim_input.assignment.node_rank == 0 {
         let attempt = staged.shim_input.chain.tasks().next().map_or(1, |(_, attempt)| attempt.0);
         notes = resume_notes(attempt, plan, directory.first_snapshot_name.is_some(), conflict);
-        notes.extend(companion_note(directory, checkpoint).await);
+        notes.others.extend(companion_note(directory, checkpoint).await);
     }
     write_resume_choice(&staged.shim_dir, resume_from, plan.source.is_some(), notes)
 }
@@ -341,7 +340,7 @@ fn resume_notes(
     plan: &ResumePlan,
     has_snapshots: bool,
     conflict: Option<PathBuf>,
-) -> Vec<String> {
+) -> ResumeNotes {
     let of_other_job = plan.source.as_ref().map(|task| format!(" of {task}")).unwrap_or_default();
     let noun = |is_snapshot| if is_snapshot { "snapshot" } else { "step" };
     let start = match &plan.checkpoint {
@@ -350,9 +349,7 @@ fn resume_notes(
         }
         None => "starts from the beginning".to_string(),
     };
-    let warning = |cause: &str| {
-        format!("{CHECKPOINT_START_WARNING_PREFIX}{attempt} {start}, because {cause}")
-    };
+    let warning = |cause: &str| format!("attempt {attempt} {start}, because {cause}");
     let skip_cause = plan.skipped_step.map(|(number, reason)| match reason {
         SkipReason::Partial => format!("snapshot {number} is partial"),
         SkipReason::FailsToLoad => {
@@ -362,9 +359,9 @@ fn resume_notes(
     let unavailable_cause = plan
         .unavailable_step
         .map(|step| format!("no copy of {} {step} is reachable", noun(has_snapshots)));
-    let start_note = match unavailable_cause.or(skip_cause) {
+    let fallback_warning = match unavailable_cause.or(skip_cause) {
         Some(cause) => Some(warning(&cause)),
-        None if plan.checkpoint.is_some() => Some(format!("attempt {attempt} {start}")),
+        None if plan.checkpoint.is_some() => None,
         None if plan.source.is_some() => {
             Some(warning(&format!("there is no checkpoint{of_other_job}")))
         }
@@ -377,6 +374,8 @@ fn resume_notes(
         )),
         None => None,
     };
+    let is_plain_resume = plan.checkpoint.is_some() && fallback_warning.is_none();
+    let start_note = is_plain_resume.then(|| format!("attempt {attempt} {start}"));
     let conflict_note = conflict.map(|path| {
         format!(
             "several nodes saved different versions of {}; each node has the version that its \
@@ -384,5 +383,5 @@ fn resume_notes(
             path.display()
         )
     });
-    start_note.into_iter().chain(conflict_note).collect()
+    ResumeNotes { fallback_warning, others: start_note.into_iter().chain(conflict_note).collect() }
 }

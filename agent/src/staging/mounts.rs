@@ -20,7 +20,7 @@ use yard_agent_volumes::mounts::{
     release_volume,
 };
 use yard_common::cause::PrepareStep;
-use yard_common::log_labels::{WriteLoss, volume_note};
+use yard_common::node_event::EventKind;
 use yard_common::spec::JobSpec;
 use yard_core::launch::{LaunchSpec, MountSpec};
 
@@ -94,14 +94,18 @@ impl Stage for MountsStage {
                 };
                 let target_path = display_path(&bind);
                 let losses: Vec<_> =
-                    losses.iter().map(|loss| volume_note(target_path, loss)).collect();
+                    losses.iter().map(|loss| format!("mounts: {target_path}: {loss}")).collect();
                 if let Some(job_log) = &job_log {
                     if let Some(note) = known_client_defect(&volume_dir)
                         && job_log.tail_contains("Input/output error")
                     {
-                        job_log.append(&volume_note(target_path, format!("note: {note}")));
+                        let text = format!("mounts: {target_path}: note: {note}");
+                        job_log.report(&EventKind::Volume.note(text));
                     }
-                    losses.iter().for_each(|loss| job_log.append(loss));
+                    // The driver records the losses of all stages.
+                    losses
+                        .iter()
+                        .for_each(|loss| job_log.print(&EventKind::WriteLoss.warning(loss)));
                 }
                 all_losses.extend(losses);
             }
@@ -117,9 +121,10 @@ impl Stage for MountsStage {
         let Some(job_log) = last_task_log(staged) else { return };
         for (bind, volume_dir) in volume_binds(staged).filter(|(bind, _)| !bind.is_read_only) {
             let target_path = display_path(&bind);
-            job_log.append(&volume_note(target_path, WriteLoss::FlushTimedOut));
-            if let Some(message) = describe_lost_files(&volume_dir) {
-                job_log.append(&volume_note(target_path, message));
+            let timeout = "the flush timed out; recent writes may be lost".to_string();
+            for loss in [timeout].into_iter().chain(describe_lost_files(&volume_dir)) {
+                let text = format!("mounts: {target_path}: {loss}");
+                job_log.report(&EventKind::WriteLoss.warning(text));
             }
         }
     }
@@ -155,7 +160,7 @@ async fn flush_and_describe_losses(staged: &StagedAssignment, volume_dir: &str) 
     errors.retain(|error| !error.is_retried || flush_result.is_err());
     let mut losses: Vec<String> = errors.iter().map(describe_write_error).collect();
     let Err(reason) = flush_result else { return losses };
-    losses.push(WriteLoss::FlushFailed(&reason).to_string());
+    losses.push(format!("{reason}; the most recent writes may be lost"));
     losses.extend(describe_lost_files(volume_dir));
     losses
 }
@@ -168,8 +173,7 @@ fn describe_lost_files(volume_dir: &str) -> Option<String> {
     let names = names.collect::<Vec<String>>().join(", ");
     let count = pending_names.len();
     let suffix = if count > LISTED_FILES_MAX { ", ..." } else { "" };
-    let names = &format!("{names}{suffix}");
-    (count > 0).then(|| WriteLoss::FilesPending { count, names }.to_string())
+    (count > 0).then(|| format!("files that were not uploaded ({count}): {names}{suffix}"))
 }
 
 /// The assignment's bind mounts of volumes that are mounted on the node, each with its volume

@@ -5,11 +5,12 @@
 //! A copy that fails or takes too long causes only a warning. The agent keeps trying afterwards.
 
 use super::{Stage, StageFuture, StagedAssignment};
-use crate::checkpoints::write_note;
+use crate::checkpoints::report_event;
 use crate::session::output::{copy_large_outputs_on_spot_vm, is_spot_vm};
 use crate::uncopied_outputs::AttemptKey;
 use yard_agent_base::output_record::OutputRecord;
 use yard_agent_data::outputs::cluster_stored_outputs;
+use yard_common::node_event::EventKind;
 use yard_core::launch::LaunchSpec;
 
 pub(super) struct SpotCopyStage;
@@ -58,10 +59,10 @@ fn warn(staged: &StagedAssignment, cause: &str) {
     let names: Vec<String> = uncopied.map(|output| output.name).collect();
     if !names.is_empty() {
         let message = format!(
-            "warning: the output {} may have no copy outside this spot VM: {cause}. The upload is \
+            "the output {} may have no copy outside this spot VM: {cause}. The upload is \
              retried; download the output soon",
             names.join(", ")
         );
-        write_note(&staged.shim_input, &log_dir, &message);
+        report_event(&staged.shim_input, &log_dir, &EventKind::General.warning(message));
     }
 }

@@ -2,14 +2,14 @@
 //! out at the first node failure.
 
 use super::StagedAssignment;
-use crate::checkpoints::{ArchiveProcess, write_note};
+use crate::checkpoints::{ArchiveProcess, report_event};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, UNIX_EPOCH};
 use tokio::time::sleep;
 use yard_agent_base::shim_dir::WRITABLE_LAYER_DIR;
 use yard_agent_data::outputs::{BaseDirectory, COLLECTION_PLAN_FILE, CollectionPlan, PathInBase};
 use yard_agent_shim::checkpoints::managed::Request;
-use yard_common::limits::CHECKPOINT_NOTE_PREFIX;
+use yard_common::node_event::EventKind;
 
 /// The time before the first search, so that short jobs have none. It doubles up to the maximum.
 const PAUSE_MIN: Duration = Duration::from_secs(30);
@@ -38,8 +38,7 @@ pub(super) async fn watch(staged: &StagedAssignment) {
         sleep(CONFIRMATION_DELAY).await;
         if let Some(warning) = search(staged).await {
             let log_dir = context.paths.attempt_logs(shim_input.assignment.job, task, attempt);
-            let note = format!("{CHECKPOINT_NOTE_PREFIX}{}", warning.replace('\n', " "));
-            return write_note(shim_input, &log_dir, &note);
+            return report_event(shim_input, &log_dir, &EventKind::Checkpoint.warning(warning));
         }
     }
 }

@@ -11,10 +11,11 @@ use std::path::PathBuf;
 use yard_agent_base::logs::{AttemptLogs, StreamKind, WriterId, append_note, last_file_of_stream};
 use yard_agent_base::paths::Paths;
 use yard_agent_base::shim_dir::SHIM_INPUT_FILE;
+use yard_agent_base::task_files::record_event;
 use yard_agent_shim::launch::ShimInput;
 use yard_agent_volumes::mounts::{ClientError, RotationOutcome};
 use yard_common::id::JobId;
-use yard_common::log_labels::{NODE_LINE_PREFIX, WriteLoss, volume_note};
+use yard_common::node_event::{EventKind, NodeEvent};
 use yard_core::agent::AssignmentId;
 
 /// How many bytes at the end of a log [`JobLog::tail_contains`] reads.
@@ -25,7 +26,7 @@ const PROBLEM_OLD_SECRET: &str = "still uses its previous key";
 /// Messages by topic. A topic is `fault` (the mount fails), `key` (it uses an old secret), or the
 /// cause of an error that the mount client has logged. A job's log gets one message per topic,
 /// until the problem clears and recurs.
-type MessagesByTopic = BTreeMap<&'static str, String>;
+type MessagesByTopic = BTreeMap<&'static str, NodeEvent>;
 
 /// Decides which messages about one mount each of its jobs gets. It tracks the rotations of the
 /// mount's secret, and the messages that each assignment has received.
@@ -73,12 +74,13 @@ impl JobMessageTracker {
         id: AssignmentId,
         fault: Option<&str>,
         errors: &[ClientError],
-    ) -> Vec<String> {
+    ) -> Vec<NodeEvent> {
+        let write_loss = |error| EventKind::WriteLoss.warning(describe_write_error(error));
         let mut current_messages: MessagesByTopic =
-            errors.iter().map(|error| (error.cause, describe_write_error(error))).collect();
+            errors.iter().map(|error| (error.cause, write_loss(error))).collect();
         if let Some(fault) = fault {
-            current_messages
-                .insert("fault", format!("the volume {fault}; reads and writes may fail"));
+            let message = format!("the volume {fault}; reads and writes may fail");
+            current_messages.insert("fault", EventKind::Volume.warning(message));
         }
         if let Some(reason) = &self.rotation_failure {
             let message = format!(
@@ -86,18 +88,19 @@ impl JobMessageTracker {
                  Writes are lost if that key is revoked; a new attempt uses the current secret: \
                  yard requeue"
             );
-            current_messages.insert("key", message);
+            current_messages.insert("key", EventKind::Volume.warning(message));
         }
         let previous_topics =
             self.notified_topics.insert(id, current_messages.keys().copied().collect());
         current_messages
             .retain(|topic, _| !previous_topics.iter().flatten().any(|notified| notified == topic));
-        let mut messages: Vec<String> = current_messages.into_values().collect();
+        let mut messages: Vec<NodeEvent> = current_messages.into_values().collect();
         if let Some((effect, unnotified_assignments)) = &mut self.last_rotation
             && unnotified_assignments.contains(&id)
         {
             unnotified_assignments.retain(|other_id| *other_id != id);
-            messages.push(format!("the volume's secret has changed; {effect}"));
+            messages
+                .push(EventKind::Volume.note(format!("the volume's secret has changed; {effect}")));
         }
         messages
     }
@@ -110,7 +113,7 @@ impl JobMessageTracker {
 
 /// The message for the job's owner about a failed write that a mount client has logged.
 pub(crate) fn describe_write_error(error: &ClientError) -> String {
-    WriteLoss::WriteFailed { cause: error.cause, log_line: &error.log_line }.to_string()
+    format!("writes may be lost: {} ({})", error.cause, error.log_line)
 }
 
 /// Appends a message about the volume at `mount_path` to the stderr of an assignment's task. If the
@@ -119,14 +122,14 @@ pub(super) fn append_to_job_log(
     paths: &Paths,
     assignment: &AssignmentStatus,
     mount_path: &str,
-    message: &str,
+    event: &NodeEvent,
 ) {
     let bytes =
         std::fs::read(paths.shim_dir(assignment.id).join(SHIM_INPUT_FILE)).unwrap_or_default();
     let Ok(shim_input) = ShimInput::from_bytes(&bytes) else { return };
     let chain_position = usize::try_from(assignment.started_count.saturating_sub(1)).unwrap_or(0);
     if let Some(log) = JobLog::for_task(paths, &shim_input, chain_position) {
-        log.append(&volume_note(mount_path, message));
+        log.report(&NodeEvent { text: format!("mounts: {mount_path}: {}", event.text), ..*event });
     }
 }
 
@@ -152,12 +155,17 @@ impl JobLog {
         })
     }
 
-    /// Appends a line with the prefix `yard:`, and writes it to the agent's log too.
-    pub(crate) fn append(&self, message: &str) {
-        tracing::warn!(job = %self.job, notice = message, "notice for a job");
-        let line = format!("{NODE_LINE_PREFIX}{message}\n");
+    /// Records an event for `yard why`, and prints it.
+    pub(crate) fn report(&self, event: &NodeEvent) {
+        self.path.parent().iter().for_each(|directory| record_event(directory, event));
+        self.print(event);
+    }
+
+    /// Appends an event to the log, and writes it to the agent's log too.
+    pub(crate) fn print(&self, event: &NodeEvent) {
+        tracing::warn!(job = %self.job, notice = %event, "notice for a job");
         // On a full disk, the message is still in the agent's log.
-        let _ = append_note(&self.path, &line);
+        let _ = append_note(&self.path, &event.log_line());
     }
 
     /// Whether the end of the log contains a text.
@@ -198,6 +206,7 @@ mod tests {
         ));
         assert!(
             tracker.take_new_messages(EXISTING_ASSIGNMENT, None, &[])[0]
+                .text
                 .contains("previous key: s3fs cannot")
         );
         assert!(!tracker.record_rotation(
@@ -207,9 +216,9 @@ mod tests {
         let errors = [ClientError { cause: "denied", log_line: "403".into(), is_retried: false }];
         assert_eq!(
             tracker.take_new_messages(EXISTING_ASSIGNMENT, None, &errors),
-            ["writes may be lost: denied (403)"]
+            [EventKind::WriteLoss.warning("writes may be lost: denied (403)")]
         );
-        assert_eq!(tracker.take_new_messages(EXISTING_ASSIGNMENT, None, &errors), [""; 0]);
+        assert_eq!(tracker.take_new_messages(EXISTING_ASSIGNMENT, None, &errors), []);
 
         assert!(
             tracker.record_rotation(RotationOutcome::Applied("done"), vec![EXISTING_ASSIGNMENT])
@@ -217,9 +226,9 @@ mod tests {
         assert_eq!(tracker.secret_problem(), None);
         assert_eq!(
             tracker.take_new_messages(EXISTING_ASSIGNMENT, None, &[]),
-            ["the volume's secret has changed; done"]
+            [EventKind::Volume.note("the volume's secret has changed; done")]
         );
-        assert_eq!(tracker.take_new_messages(NEW_ASSIGNMENT, None, &[]), [""; 0]);
+        assert_eq!(tracker.take_new_messages(NEW_ASSIGNMENT, None, &[]), []);
         let faults = [Some("fails"), Some("fails"), None, Some("fails")];
         let message_counts =
             faults.map(|fault| tracker.take_new_messages(EXISTING_ASSIGNMENT, fault, &[]).len());
@@ -235,9 +244,9 @@ mod tests {
         std::fs::create_dir_all(log.path.parent().unwrap()).unwrap();
         let owner = (nix::unistd::geteuid().as_raw(), nix::unistd::getegid().as_raw());
         let mut writer = SegmentWriter::new(&log.path, 4 * SEGMENT_BYTES as u64, owner).unwrap();
-        log.append("in the head");
+        log.report(&EventKind::Volume.note("in the head"));
         writer.write(&[b'.'; SEGMENT_BYTES]);
-        log.append("in a segment");
+        log.print(&EventKind::Volume.note("in a segment"));
         writer.write(b"end");
 
         let reader = logs.open(WriterId::Rank(0), StreamKind::Stderr).unwrap();
@@ -250,5 +259,8 @@ mod tests {
         assert_eq!(text.matches('.').count(), SEGMENT_BYTES);
         assert_eq!(text.replace('.', ""), "yard: in the head\nyard: in a segment\nend");
         assert!(log.tail_contains("segment\nend"));
+        let findings = logs.open_findings().unwrap().read(0, SEGMENT_BYTES).unwrap();
+        let record = EventKind::Volume.note("in the head").record();
+        assert_eq!(findings, LogPiece::Bytes(record.into_bytes()));
     }
 }

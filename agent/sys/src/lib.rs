@@ -50,6 +50,18 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use std::{io, ptr};
 use tokio::io::unix::AsyncFd;
 
+/// A duplicate of the descriptor [`EXTRA_FD`] that this process has inherited. Unlike a path in
+/// `/proc/self/fd`, it also works for a file that the process could not open.
+///
+/// # Errors
+/// If the process has no such descriptor.
+pub fn duplicate_extra_fd() -> io::Result<File> {
+    // SAFETY: the call takes no pointers, and fails if the descriptor is not open.
+    let fd = nix::errno::Errno::result(unsafe { libc::fcntl(EXTRA_FD, libc::F_DUPFD_CLOEXEC, 0) })?;
+    // SAFETY: the descriptor is new, so nothing else owns it.
+    Ok(unsafe { File::from_raw_fd(fd) })
+}
+
 /// The time since the machine booted, in milliseconds, including any time that it was suspended.
 #[must_use]
 pub fn boot_clock_ms() -> u64 {

@@ -1,5 +1,5 @@
-//! Warnings about multi-node jobs whose nodes do not work together, and about a checkpoint signal
-//! that no process handles.
+//! Warnings about multi-node jobs whose nodes do not work together, about a checkpoint signal that
+//! no process handles, and the messages of nodes.
 
 use crate::world::yard::YardCommand;
 use crate::world::{Cluster, SMALL_JOB};
@@ -62,4 +62,25 @@ fn a_checkpoint_signal_that_was_never_delivered_is_reported_by_show() {
     .run_ok();
     let result = cluster.yard(&["show", "last"]).run_ok();
     assert!(result.stdout.contains("warning: no process of the job handles"), "{result}");
+}
+
+#[test]
+fn a_job_cannot_forge_a_message_of_its_node() {
+    let cluster = Cluster::start(1);
+    for exit_code in [0, 3] {
+        let script = format!("echo 'yard: mounts: /x: writes may be lost' >&2; exit {exit_code}");
+        yard_run_command(&cluster, &["--", &script]).run_expecting(exit_code);
+        let wait = cluster.yard(&["wait", "last"]).run_expecting(exit_code);
+        assert!(!wait.stderr.contains("may be lost"), "{wait}");
+        assert_eq!(cluster.json(&["why", "last"])["remarks"], serde_json::json!([]));
+    }
+}
+
+#[test]
+fn a_message_of_a_node_is_reported_even_if_many_lines_follow_it() {
+    let cluster = Cluster::start(1);
+    let message = "the virtual environment /nowhere was active at submission";
+    let args = ["--env", "VIRTUAL_ENV=/nowhere", "--", "seq 5000 >&2"];
+    yard_run_command(&cluster, &args).run_ok().assert_stderr_has(&[&format!("yard: {message}")]);
+    cluster.yard(&["why", "last"]).run_ok().assert_stdout_has(&[message]);
 }

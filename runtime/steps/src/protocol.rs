@@ -85,6 +85,9 @@ pub enum Request {
     /// The client has disconnected. Its shim sends this to each node that the client has used.
     #[n(13)]
     Disconnected,
+    /// Records a note for `yard why`. It comes from the job, so it is never a warning.
+    #[n(14)]
+    Note(#[n(0)] String),
 }
 
 /// What a node reports to a client.

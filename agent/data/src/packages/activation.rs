@@ -39,11 +39,4 @@ impl Activation {
             serde_json::from_str(line).ok()?;
         Some(Activation { directory, is_conda, path_entries, variables, warnings, packages })
     }
-
-    /// The warnings as one text; `None` if there are none. The text is written to the first rank's
-    /// standard error, where `yard run` shows it.
-    pub fn warnings_text(&self) -> Option<String> {
-        let lines = self.warnings.iter().map(|line| format!("yard: warning: python: {line}\n"));
-        Some(lines.collect::<String>()).filter(|text| !text.is_empty())
-    }
 }

@@ -7,6 +7,7 @@ use super::{CheckpointFilesInput, integrity};
 use std::io::Read;
 use std::path::Path;
 use std::time::{Duration, Instant, SystemTime};
+use yard_common::node_event::{EventKind, NodeEvent};
 
 /// The time between two scans of the directory.
 pub(super) const SCAN_INTERVAL: Duration = Duration::from_secs(2);
@@ -47,7 +48,7 @@ impl<'a> CrossNodeReadDetector<'a> {
     }
 
     /// Scans the directory if a scan is due. Returns a message at most once.
-    pub(super) fn poll(&mut self, is_final_scan: bool) -> Option<String> {
+    pub(super) fn poll(&mut self, is_final_scan: bool) -> Option<NodeEvent> {
         if self.next_scan_at? > Instant::now() && !is_final_scan {
             return None;
         }
@@ -59,9 +60,9 @@ impl<'a> CrossNodeReadDetector<'a> {
     }
 }
 
-/// A message for the user, with its label, if a file at or below `root` is of a program that reads
-/// other nodes' files. Skips the `.ckpt` files that are older than `modified_after`.
-pub(super) fn find_message(root: &Path, modified_after: SystemTime) -> Option<String> {
+/// A message for the user if a file at or below `root` is of a program that reads other nodes'
+/// files. Skips the `.ckpt` files that are older than `modified_after`.
+pub(super) fn find_message(root: &Path, modified_after: SystemTime) -> Option<NodeEvent> {
     let mut message = None;
     let mut lightning_file_count = 0;
     let mut visit = |path: &Path| {
@@ -70,7 +71,7 @@ pub(super) fn find_message(root: &Path, modified_after: SystemTime) -> Option<St
             modified_at.is_ok_and(|modified_at| modified_at >= modified_after)
         };
         if message.is_none() {
-            message = warning_for(path).map(|warning| format!("warning: {warning}"));
+            message = warning_for(path).map(|warning| EventKind::Checkpoint.warning(warning));
         }
         if message.is_none()
             && file_name(path).ends_with(".ckpt")
@@ -92,17 +93,16 @@ pub(super) fn find_message(root: &Path, modified_after: SystemTime) -> Option<St
 
 /// No file shows whether a Lightning script will load its best checkpoint. One that monitors a
 /// metric probably does, so it gets a warning, and any other a note.
-fn lightning_message(checkpoint: &Path) -> Option<String> {
+fn lightning_message(checkpoint: &Path) -> Option<NodeEvent> {
     let file = if checkpoint.is_dir() { checkpoint.join("meta.pt") } else { checkpoint.into() };
     let pickle =
         PicklePrefix::read(&file).ok().filter(|pickle| pickle.contains("best_model_path"))?;
-    let label = if pickle.contains(LIGHTNING_MONITOR_KEY) { "warning: " } else { "" };
-    Some(format!(
-        "{label}if the script loads a checkpoint on every rank after training, as \
-         trainer.test(ckpt_path=\"best\") does, it will fail, because each node has only the files \
-         that it saved. In that case, save to a checkpoint.dir that all nodes share, or test in a \
-         separate job"
-    ))
+    let text = "if the script loads a checkpoint on every rank after training, as \
+                trainer.test(ckpt_path=\"best\") does, it will fail, because each node has only \
+                the files that it saved. In that case, save to a checkpoint.dir that all nodes \
+                share, or test in a separate job";
+    let kind = EventKind::Checkpoint;
+    Some(if pickle.contains(LIGHTNING_MONITOR_KEY) { kind.warning(text) } else { kind.note(text) })
 }
 
 fn warning_for(path: &Path) -> Option<String> {
@@ -184,7 +184,7 @@ mod tests {
         let is_final_scan = true;
         let warning = detector.poll(is_final_scan);
         assert_eq!(detector.poll(is_final_scan), None, "a warning is given once");
-        warning
+        warning.map(|event| event.to_string())
     }
 
     #[test]
@@ -217,9 +217,9 @@ mod tests {
     fn a_lightning_checkpoint_gets_a_warning_if_it_monitors_a_metric_and_otherwise_a_note() {
         let message_for = |pickle: &str| detect(2, &[("logs/last.ckpt", pickle.as_bytes())]);
         let monitoring = message_for("ModelCheckpoint{'monitor': 'val/acc'} best_model_path");
-        assert!(monitoring.unwrap().starts_with("warning: if the script loads"));
+        assert!(monitoring.unwrap().starts_with("checkpoint: warning: if the script loads"));
         let plain = message_for("ModelCheckpoint{'monitor': None} best_model_path");
-        assert!(plain.unwrap().starts_with("if the script loads"));
+        assert!(plain.unwrap().starts_with("checkpoint: if the script loads"));
         assert_eq!(message_for("state_dict"), None);
     }
 }

@@ -46,7 +46,8 @@ use std::path::Path;
 use std::process::ExitCode;
 use yard_agent_base::cache::read_request;
 use yard_agent_base::helper::record::CheckpointLocation;
-use yard_common::limits::{CHECKPOINT_NOTE_PREFIX, CHECKPOINT_START_OVER_PREFIX};
+use yard_common::limits::CHECKPOINT_NOTE_PREFIX;
+use yard_common::node_event::{EventKind, NodeEvent};
 use yard_common::spec::policy::CheckpointFormat;
 
 /// The input of the program.
@@ -138,6 +139,9 @@ pub(crate) struct ResumeChoice {
     /// Whether `resume_from` is a checkpoint of the job that `checkpoint.from` names.
     #[serde(default)]
     pub(crate) is_from_other_job: bool,
+    /// Why the attempt does not start from the task's newest managed checkpoint.
+    #[serde(default)]
+    pub(crate) fallback_warning: Option<String>,
     /// Notes for the user.
     pub(crate) notes: Vec<String>,
     /// The file system of `checkpoint.dir` on this node, if the nodes must share it.
@@ -172,14 +176,15 @@ impl CheckpointFilesInput {
 }
 
 /// The warning for an attempt that has not continued its training, with the setting that fixes it.
-fn start_over_warning(has_resume_arguments: bool) -> String {
+fn start_over_warning(has_resume_arguments: bool) -> NodeEvent {
     let fix = if has_resume_arguments {
         "Check that the resume arguments reach the script, and make it load the checkpoint"
     } else {
         "Set checkpoint.resume_args to the arguments that make the script resume, such as \
          [--resume, $YARD_RESUME_FROM]"
     };
-    format!("warning: {CHECKPOINT_START_OVER_PREFIX}its checkpoint, and started over. {fix}")
+    let text = format!("the job did not continue from its checkpoint, and started over. {fix}");
+    EventKind::StartedOver.warning(text)
 }
 
 /// Whether a checkpoint may exist. Only a local path can be checked; any other URI is assumed to

@@ -11,7 +11,7 @@ use super::layout::{self, Candidate, CompleteCheckpoint};
 use super::sharing::{self, SharingProblem};
 use super::unusable_saves::UnusableSaveDetector;
 use super::{CheckpointFilesInput, integrity, start_over_warning};
-use crate::limits::{CHECKPOINT_INTERVAL_MS_MIN, CHECKPOINT_NOTE_PREFIX};
+use crate::limits::CHECKPOINT_INTERVAL_MS_MIN;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::signal::{SigSet, Signal};
 use nix::sys::signalfd::SignalFd;
@@ -24,6 +24,8 @@ use std::process::ExitCode;
 use std::time::{Duration, Instant};
 use yard_agent_base::helper::call::{self, Report};
 use yard_agent_base::prepare_error::EXIT_JOB_ERROR;
+use yard_agent_base::task_files::append_event;
+use yard_common::node_event::{EventKind, NodeEvent};
 use yard_common::spec::policy::CheckpointFormat;
 
 /// The signal that the shim sends when the ranks have exited. The watcher then scans once more, and
@@ -102,20 +104,20 @@ fn check_nodes_share_directory_and_checkpoint(input: &CheckpointFilesInput) -> O
     let node = input.node_name();
     match sharing::check_markers(input)? {
         SharingProblem::NotShared(other_nodes) => {
-            print_warning(&format!(
+            record_and_print(&EventKind::Checkpoint.note(format!(
                 "{root} is not shared: node {node} does not see a file written there by \
                  {other_nodes}. The job cannot resume, so a node failure or a reclaim fails it. \
                  Omit checkpoint.dir, so that the cluster copies the checkpoints, or put it on \
                  storage that all nodes share"
-            ));
+            )));
             // A job without `checkpoint.format` only gets the warning, for compatibility: earlier
             // releases let such jobs run on unshared directories.
             input.format.is_some().then_some(EXIT_JOB_ERROR)
         }
         SharingProblem::DifferentStep(other_nodes) => {
-            print_warning(&format!(
+            record_and_print(&EventKind::Checkpoint.note(format!(
                 "{other_nodes} and node {node} disagree on the latest checkpoint in {root}"
-            ));
+            )));
             Some(EXIT_NODES_DISAGREE)
         }
     }
@@ -129,21 +131,23 @@ fn wait_for_signal(signal_fd: &SignalFd, timeout: Duration) -> bool {
 
 fn warn_of_cross_node_reads(detector: &mut CrossNodeReadDetector<'_>, is_final_scan: bool) {
     if let Some(message) = detector.poll(is_final_scan) {
-        print_warning(&message);
+        record_and_print(&message);
     }
 }
 
-/// Prints a note to standard output, which is the log of the prepare steps. `yard why` quotes from
-/// that log.
-fn print_note(text: &str) {
-    let _ = writeln!(std::io::stdout(), "{CHECKPOINT_NOTE_PREFIX}{text}");
+/// Records an event in the findings file, which the shim has passed as the extra descriptor. Also
+/// prints it to standard output, which is the log of the prepare steps.
+fn record(event: &NodeEvent) {
+    if let Ok(findings) = yard_agent_sys::duplicate_extra_fd() {
+        append_event(&findings, event);
+    }
+    let _ = writeln!(std::io::stdout(), "{event}");
 }
 
-/// Prints a note, and repeats it on standard error, which is shared with the first rank.
-fn print_warning(text: &str) {
-    print_note(text);
-    let line = format!("yard: {CHECKPOINT_NOTE_PREFIX}{text}\n");
-    let _ = std::io::stderr().write_all(line.as_bytes());
+/// Records an event, and repeats it on standard error, which is shared with the first rank.
+fn record_and_print(event: &NodeEvent) {
+    record(event);
+    let _ = std::io::stderr().write_all(event.log_line().as_bytes());
 }
 
 struct Watcher<'a> {
@@ -163,7 +167,7 @@ impl Watcher<'_> {
     fn warn_of_unusable_saves(&mut self) {
         let detector = self.unusable_saves.as_mut();
         if let Some(warning) = detector.and_then(|detector| detector.poll(Instant::now())) {
-            print_warning(&format!("warning: {warning}"));
+            record_and_print(&EventKind::Checkpoint.warning(warning));
         }
     }
 
@@ -176,10 +180,10 @@ impl Watcher<'_> {
         let directory = &self.input.directory;
         let text = format!("{directory} has no complete checkpoint in {} format", self.format);
         match detector.final_problem() {
-            Some(problem) => print_note(&format!("{text}: {problem}")),
+            Some(problem) => record(&EventKind::Checkpoint.note(format!("{text}: {problem}"))),
             // A node that sees only its own files cannot know whether another has a checkpoint.
             None if self.input.visibility() == layout::Visibility::FilesOfThisNode => {}
-            None => print_note(&text),
+            None => record(&EventKind::Checkpoint.note(text)),
         }
     }
 
@@ -228,10 +232,13 @@ impl Watcher<'_> {
     fn flush_and_report(&mut self, checkpoint: &CompleteCheckpoint) {
         if self.unusable_saves.take().is_some_and(|detector| detector.has_warned()) {
             let path = checkpoint.path.display();
-            print_warning(&format!("{path} is complete, so the earlier warning no longer applies"));
+            record_and_print(
+                &EventKind::Checkpoint
+                    .note(format!("{path} is complete, so the earlier warning no longer applies")),
+            );
         }
         if self.shows_start_over(checkpoint) {
-            print_warning(&start_over_warning(self.input.has_resume_arguments));
+            record_and_print(&start_over_warning(self.input.has_resume_arguments));
         }
         // Flush the files, the checkpoint and its parent directory: frameworks do not call fsync,
         // and a reported checkpoint must survive a power failure. A managed checkpoint needs no
@@ -254,7 +261,10 @@ impl Watcher<'_> {
         match call::report(report) {
             // The job has already replaced the checkpoint with a newer one.
             Err(error) if error.exit_code == call::ReportError::NOT_FOUND => return,
-            Err(error) => print_note(&format!("cannot report {path}: {}", error.message)),
+            Err(error) => {
+                let text = format!("cannot report {path}: {}", error.message);
+                record(&EventKind::Checkpoint.note(text));
+            }
             Ok(()) => {}
         }
         self.last_handled_step = Some(checkpoint.step);

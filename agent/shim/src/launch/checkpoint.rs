@@ -20,7 +20,7 @@ use std::path::{Component, Path, PathBuf};
 use yard_agent_base::prepare_error::PrepareError;
 use yard_agent_base::shim_dir::RESUME_CHOICE_FILE;
 use yard_common::id::{AttemptNumber, TaskIndex};
-use yard_common::limits::CHECKPOINT_NOTE_PREFIX;
+use yard_common::node_event::{EventKind, NodeEvent};
 use yard_common::spec::policy::expand_resume_argument;
 use yard_core::launch::CheckpointSettings;
 
@@ -173,15 +173,22 @@ impl Sandbox {
             }
         }
         checkpoint.previous_checkpoint = choice.previous_checkpoint;
+        if let Some(text) = choice.fallback_warning {
+            self.add_checkpoint_event(EventKind::CheckpointFallback.warning(text));
+        }
         choice.notes.iter().for_each(|note| self.add_checkpoint_note(note));
         Ok(())
     }
 
-    /// Adds a note for the log of the prepare steps, and for the stderr of the first rank.
+    /// Adds a note about checkpoints as an event.
     pub(crate) fn add_checkpoint_note(&mut self, note: &str) {
-        let note = format!("{CHECKPOINT_NOTE_PREFIX}{note}");
-        self.notes.push(note.clone());
-        self.checkpoint_notes.push(note);
+        self.add_checkpoint_event(EventKind::Checkpoint.note(note));
+    }
+
+    /// Adds an event, which is also printed in the prepare log and in the first rank's stderr.
+    pub(crate) fn add_checkpoint_event(&mut self, event: NodeEvent) {
+        self.notes.push(event.to_string());
+        self.events.push(event);
     }
 
     /// The program that watches for new checkpoints; `None` if this node needs none.
@@ -292,13 +299,6 @@ impl Sandbox {
         } else {
             vec![flag.to_string(), path.to_string()]
         })
-    }
-
-    /// Appends the notes about checkpoints to the text that starts a rank's standard error.
-    pub(super) fn add_checkpoint_notes(&self, stderr_preamble: &mut Option<String>) {
-        for note in &self.checkpoint_notes {
-            stderr_preamble.get_or_insert_default().push_str(&format!("yard: {note}\n"));
-        }
     }
 }
 

@@ -24,6 +24,7 @@ use yard_agent_sys as sys;
 use yard_agent_sys::{CgroupHandle, ProcessLimit};
 use yard_common::ExitCause;
 use yard_common::id::{AttemptNumber, FeatureLevel, TaskIndex};
+use yard_common::node_event::NodeEvent;
 use yard_core::launch::{InterpreterKind, LaunchSpec, Program, Script, StartMode};
 use yard_runtime::mask::Masker;
 
@@ -64,8 +65,8 @@ pub(crate) struct Sandbox {
     pub(crate) process_limits: Vec<ProcessLimit>,
     /// Notes for the user, such as requests that this node could not satisfy.
     pub(crate) notes: Vec<String>,
-    /// The notes about checkpoints. They are also in `notes`.
-    pub(crate) checkpoint_notes: Vec<String>,
+    /// The events of the preparation. They are also in `notes`.
+    pub(crate) events: Vec<NodeEvent>,
     /// The name of `cgroup`.
     pub(crate) cgroup_name: String,
     /// The cgroup of the job's processes.
@@ -162,7 +163,7 @@ impl Sandbox {
             prepare_step_variables: Variables::new(),
             process_limits: Vec::new(),
             notes,
-            checkpoint_notes: Vec::new(),
+            events: Vec::new(),
             cgroup_name: assignment_tag(*id),
             cgroup: settings.cgroups().cgroup_named(&assignment_tag(*id)),
             cgroup_handle: None,

@@ -25,6 +25,7 @@ use yard_agent_base::search_path;
 use yard_agent_base::task_files::{self, TaskLogFiles};
 use yard_agent_sys::{CpuBinding, ProcessLimit};
 use yard_common::id::{AttemptNumber, TaskIndex};
+use yard_common::node_event::{EventKind, NodeEvent};
 use yard_core::launch::{RANK_PIPES_DIR, StartMode, default_port};
 
 /// Which of a task's processes this node's shim starts.
@@ -265,8 +266,14 @@ impl Sandbox {
             let process = new_process(Some(local_rank), &argv, &variables, log_files)?;
             processes.push(Process { cpu_binding: self.rank_cpu_binding(local_rank), ..process });
         }
+        let events = self.start_events();
+        for event in &events {
+            task_files::record_event(&context.log_files.directory, event);
+        }
         if let Some(first_process) = processes.first_mut() {
-            first_process.stderr_preamble = self.stderr_preamble();
+            let printed_events = events.iter().filter(|event| event.kind != EventKind::Image);
+            let preamble: String = printed_events.map(NodeEvent::log_line).collect();
+            first_process.stderr_preamble = Some(preamble).filter(|text| !text.is_empty());
         }
         Ok(TaskLaunch {
             duty,
@@ -314,21 +321,27 @@ impl Sandbox {
         }
     }
 
-    /// The text that starts the stderr of this node's first process: warnings about the virtual
-    /// environment, and notes about checkpoints.
-    fn stderr_preamble(&self) -> Option<String> {
-        let to_shim_path = |path: &Path| self.to_shim_path(path);
-        let mut preamble = match &self.virtual_env {
-            _ if self.container.is_some() => None,
-            Some(activation) => activation.warnings_text(),
-            None => virtual_env::missing_environment_warning(
-                &self.launch.env,
-                to_shim_path,
-                &self.shim_input.settings.node_name,
-            ),
-        };
-        self.add_checkpoint_notes(&mut preamble);
-        preamble
+    /// The events with which each task starts: those about the virtual environment, and those of
+    /// the preparation.
+    fn start_events(&self) -> Vec<NodeEvent> {
+        let mut events = Vec::new();
+        match &self.virtual_env {
+            _ if self.container.is_some() => {}
+            Some(activation) => {
+                let to_event = |text| EventKind::General.warning(format!("python: {text}"));
+                events.extend(activation.warnings.iter().map(to_event));
+            }
+            None => {
+                let text = virtual_env::missing_environment_warning(
+                    &self.launch.env,
+                    |path| self.to_shim_path(path),
+                    &self.shim_input.settings.node_name,
+                );
+                events.extend(text.map(|text| EventKind::General.note(text)));
+            }
+        }
+        events.extend_from_slice(&self.events);
+        events
     }
 
     /// Creates the directory of the log pipes for ranks that a launcher starts, and returns the
@@ -545,6 +558,11 @@ impl TaskLaunch {
             &self.context.log_files.directory.join(yard_agent_base::logs::FINDINGS_FILE),
         );
         let _ = file.and_then(|mut file| file.write_all(format!("{line}\n").as_bytes()));
+    }
+
+    /// Records an event of this task for `yard why`.
+    pub(crate) fn record_event(&self, event: &NodeEvent) {
+        task_files::record_event(&self.context.log_files.directory, event);
     }
 
     /// Flushes the task's logs, and the record of their export.

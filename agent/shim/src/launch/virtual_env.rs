@@ -60,9 +60,9 @@ pub(super) fn missing_environment_warning(
     };
     let (name, directory, reason) = environments_at_submission(job_env).find_map(with_reason)?;
     Some(format!(
-        "yard: the virtual environment {directory} was active at submission, but {reason} node \
+        "the virtual environment {directory} was active at submission, but {reason} node \
          {node}: the node's own programs run instead. Put it on shared storage, create it \
-         with prepare, or select another one with --env {name}=/path\n"
+         with prepare, or select another one with --env {name}=/path"
     ))
 }
 

@@ -21,6 +21,7 @@ use yard_agent_images::root::{
 use yard_common::cause::PrepareStep;
 use yard_common::format_duration;
 use yard_common::limits::IMAGE_NOTE_PREFIX;
+use yard_common::node_event::EventKind;
 use yard_core::launch::{ImageSpec, SHARED_TEMP_VARIABLE};
 use yard_steps::protocol;
 
@@ -93,8 +94,11 @@ impl Step for ReceiveImageNamespace {
         sandbox.workdir = c_string(&root.info.start_directory)?;
         sandbox.set_variable("TMPDIR", "/tmp");
         sandbox.set_variable("YARD_IMAGE_DIGEST", image.digest);
-        sandbox.notes.extend(note.map(|note| format!("{IMAGE_NOTE_PREFIX}{note}")));
-        sandbox.notes.extend(root.info.notes.clone());
+        let note = note.map(|note| format!("{IMAGE_NOTE_PREFIX}{note}"));
+        for note in note.iter().chain(&root.info.notes) {
+            sandbox.notes.push(note.clone());
+            sandbox.events.push(EventKind::Image.note(note));
+        }
         let locality_key = sandbox.launch.locality.as_ref().and_then(|keys| keys.image);
         let store_directory = RootFsRequest::for_image(
             &Paths::new(&sandbox.shim_input.settings.data_directory),

@@ -16,6 +16,7 @@ use yard_agent_base::shim_dir::SNAPSHOT_PLAN_FILE;
 use yard_agent_data::outputs::{BaseDirectory, OutputSource, PathInBase, cluster_stored_outputs};
 use yard_common::cause::PrepareStep;
 use yard_common::format_duration;
+use yard_common::node_event::EventKind;
 use yard_core::launch::SnapshotSettings;
 
 /// This step follows the job's `prepare` command, whose files are made again in each attempt and so
@@ -45,10 +46,10 @@ impl Step for RestoreSnapshot {
         if arguments.any(|argument| argument.contains("YARD_RESUME_STEP"))
             && sandbox.resume_step().is_none()
         {
-            sandbox.add_checkpoint_note(
-                "warning: $YARD_RESUME_STEP in checkpoint.resume_args is 0, because the name of \
+            sandbox.add_checkpoint_event(EventKind::Checkpoint.warning(
+                "$YARD_RESUME_STEP in checkpoint.resume_args is 0, because the name of \
                  the restored save has no number",
-            );
+            ));
         }
         Ok(())
     }

@@ -6,8 +6,14 @@
 //! get SIGTERM and then SIGKILL. The user is warned about those, because the author of a script
 //! that ends in `nohup train.py &` expects the program to keep running.
 
+use super::task::RunningTask;
+use crate::launch::Sandbox;
 use nix::libc;
+use std::io::Write;
+use yard_agent_base::logs::last_file_of_stream;
 use yard_agent_base::process;
+use yard_agent_base::task_files::open_for_appending_with_owner;
+use yard_common::node_event::EventKind;
 
 /// How long the processes have to exit before SIGTERM, in milliseconds.
 const SIGTERM_DELAY_MS: u64 = 1_000;
@@ -53,18 +59,36 @@ impl BackgroundProcesses {
     }
 
     /// The warning for the user, if processes had to be terminated.
-    pub(super) fn warning(&self) -> Option<String> {
+    fn warning(&self) -> Option<String> {
         let mut names = self.terminated_names.clone().filter(|names| !names.is_empty())?;
         names.sort_unstable();
         names.dedup();
         let suffix = if names.len() > LISTED_NAMES_MAX { " and others" } else { "" };
         names.truncate(LISTED_NAMES_MAX);
         Some(format!(
-            "yard: background processes were terminated when the command exited: {}{suffix}. A \
+            "background processes were terminated when the command exited: {}{suffix}. A \
              job lasts only as long as its command: run the main program without `&`, or end \
-             the script with `wait`\n",
+             the script with `wait`",
             names.join(", ")
         ))
+    }
+}
+
+impl RunningTask {
+    /// Warns in the first process's stderr if background processes had to be terminated.
+    pub(super) fn warn_of_background_processes(&self, sandbox: &Sandbox) {
+        let warning = self.background_processes.as_ref().and_then(BackgroundProcesses::warning);
+        let (Some(warning), Some(first_process)) = (warning, self.task_launch.processes.first())
+        else {
+            return;
+        };
+        let event = EventKind::General.note(warning);
+        self.task_launch.record_event(&event);
+        let [_, stderr_path] = &first_process.log_files;
+        let stderr =
+            open_for_appending_with_owner(&last_file_of_stream(stderr_path), sandbox.owner_ids());
+        // A log that cannot be written is no reason to fail the task.
+        let _ = stderr.and_then(|mut file| file.write_all(event.log_line().as_bytes()));
     }
 }
 

@@ -10,10 +10,11 @@ use crate::launch::{Process, Sandbox};
 use std::fs::File;
 use std::io;
 use std::os::fd::AsFd;
+use yard_agent_base::logs::FINDINGS_FILE;
 use yard_agent_base::prepare_error::EXIT_JOB_ERROR;
 use yard_agent_base::process;
 use yard_agent_base::shim_dir::log;
-use yard_agent_base::task_files::open_for_appending_with_owner;
+use yard_agent_base::task_files::{open_for_appending, open_for_appending_with_owner};
 use yard_agent_sys as sys;
 use yard_agent_sys::{SessionKind, WaitStatus};
 use yard_common::ExitCause;
@@ -132,11 +133,12 @@ fn start_watcher_process(
     // The start needs no lease deadline: the ranks have just started under the lease, and fencing
     // kills the watcher together with them.
     let no_deadline = u64::MAX;
-    let extra_fd = None;
+    // The watcher runs as the job's user, who cannot open this file.
+    let findings = open_for_appending(&prepare_stderr_path.with_file_name(FINDINGS_FILE))?;
     let start_result = start_with_stdio(
         sandbox,
         &watcher,
-        (stdio, extra_fd),
+        (stdio, Some(findings.as_fd())),
         SessionKind::ProcessGroup,
         no_deadline,
     );

@@ -18,6 +18,7 @@ use yard_agent_base::shim_dir::log;
 use yard_agent_base::task_files::open_for_appending_with_owner;
 use yard_agent_sys as sys;
 use yard_common::ExitCause;
+use yard_common::node_event::EventKind;
 
 /// How long the other ranks may keep running after one has exited without `MPI_Finalize`.
 const UNFINALIZED_GRACE_MS: u64 = 2_000;
@@ -276,7 +277,7 @@ impl Shim {
         true
     }
 
-    /// Appends a message to the stderr of a local rank.
+    /// Records a message as an event, and appends it to the stderr of a local rank.
     pub(super) fn write_to_rank_stderr(&self, rank: u32, message: &str) {
         let (Some(running_task), Some(sandbox)) = (&self.running_task, &self.sandbox) else {
             return;
@@ -285,10 +286,12 @@ impl Shim {
         let Some(process) = processes.find(|process| process.local_rank == Some(rank)) else {
             return;
         };
+        let event = EventKind::General.note(message);
+        running_task.task_launch.record_event(&event);
         let [_, stderr_path] = &process.log_files;
         let stderr =
             open_for_appending_with_owner(&last_file_of_stream(stderr_path), sandbox.owner_ids());
-        let write_result = stderr.and_then(|mut file| writeln!(file, "yard: {message}"));
+        let write_result = stderr.and_then(|mut file| file.write_all(event.log_line().as_bytes()));
         if let Err(error) = write_result {
             log(format_args!(
                 "cannot write to the log of local rank {rank}: {error}; the message was: \

@@ -174,19 +174,6 @@ impl RunningTask {
         let main_pids = self.live_main_pids();
         self.graceful_stop.begin(sandbox, self.task_launch.duty, &main_pids, is_outside_steps);
     }
-
-    /// Writes a warning to the first process's stderr if background processes had to be terminated.
-    fn warn_of_background_processes(&self, sandbox: &Sandbox) {
-        let warning = self.background_processes.as_ref().and_then(BackgroundProcesses::warning);
-        let (Some(warning), Some(first_process)) = (warning, self.task_launch.processes.first())
-        else {
-            return;
-        };
-        let stderr_path = last_file_of_stream(&first_process.log_files[STDERR]);
-        let stderr = open_for_appending_with_owner(&stderr_path, sandbox.owner_ids());
-        // A log that cannot be written is no reason to fail the task.
-        let _ = stderr.and_then(|mut file| file.write_all(warning.as_bytes()));
-    }
 }
 
 impl Shim {

@@ -65,8 +65,8 @@ async fn fetch_warnings(session: &Session, job_id: u64) -> Vec<String> {
 }
 
 /// Extracts the warnings from a job's explanation: from its *remarks*, the notes that `yard why`
-/// shows, and from the lines that `yard` itself wrote to the failed rank's stderr. Every remark
-/// about a volume counts as a warning.
+/// shows, and from those about an earlier, failed attempt. Every remark about a volume counts as a
+/// warning.
 fn extract_warnings(explanation: &v1::Explanation) -> Vec<String> {
     let v1::ClassifiedRemarks { task: task_remarks, failure: failure_remarks } =
         remark::classified(explanation);
@@ -80,24 +80,27 @@ fn extract_warnings(explanation: &v1::Explanation) -> Vec<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use yard_common::node_event::EventKind;
 
     #[test]
     fn volume_notes_and_warnings_are_extracted() {
-        let remarks = ["mounts: /a: writes may be lost", "checkpoint: resumed", "warning: alone"];
-        let stderr_tail =
-            b"mounts: printed by the job\nyard: mounts: /b: the flush timed out\n".to_vec();
+        let task = [
+            EventKind::Volume.note("mounts: /a: the secret has changed"),
+            EventKind::Checkpoint.note("resumed"),
+            EventKind::General.warning("alone"),
+        ];
+        let failure = vec![remark::from_event(&EventKind::WriteLoss.warning("mounts: /b: lost"))];
+        let task = task.iter().map(remark::from_event).collect();
+        let stderr_tail = b"yard: mounts: /x: writes may be lost\n".to_vec().into();
         let explanation = v1::Explanation {
-            remarks: remarks.map(String::from).into(),
-            failure: Some(v1::FailureReport {
-                stderr_tail: stderr_tail.into(),
-                ..Default::default()
-            }),
+            classified_remarks: Some(v1::ClassifiedRemarks { task, failure }),
+            failure: Some(v1::FailureReport { stderr_tail, ..Default::default() }),
             ..Default::default()
         };
         let expected = [
-            "warning: mounts: /a: writes may be lost",
+            "warning: mounts: /a: the secret has changed",
             "warning: alone",
-            "warning: mounts: /b: the flush timed out",
+            "warning: mounts: /b: lost",
         ];
         assert_eq!(extract_warnings(&explanation), expected);
     }

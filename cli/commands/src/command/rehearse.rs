@@ -7,7 +7,7 @@ use crate::output::print_message;
 use crate::session::Session;
 use std::time::Duration;
 use yard_present::text::sanitize;
-use yard_present::view::checkpoint_status::{is_start_over_warning, newest_safe, step_noun};
+use yard_present::view::checkpoint_status::{newest_safe, step_noun};
 use yard_proto::v1::{self, ResumeCheck, SnapshotEvidence, TaskState};
 use yard_sdk::select::resolve_one;
 
@@ -111,7 +111,7 @@ impl Task<'_> {
         for remark in yard_present::view::remark::classified(&explanation).task {
             // The verdict reports a start-over.
             if remark.kind() == v1::RemarkKind::Warning
-                && !is_start_over_warning(&remark.text)
+                && remark.topic() != v1::RemarkTopic::StartedOver
                 && !self.warnings.contains(&remark.text)
             {
                 print_message(&format!("warning: {}", sanitize(&remark.text)));

@@ -22,7 +22,6 @@ use std::time::Duration;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use yard_client::{ClientError, LogItem, Logs, Watch, WatchItem};
-use yard_common::limits::IMAGE_NOTE_PREFIX;
 use yard_present::view::state::has_ended;
 use yard_present::{text, view};
 use yard_proto::v1;
@@ -45,8 +44,6 @@ const STATUS_REFRESH_INTERVAL: Duration = Duration::from_secs(5);
 const RECONNECT_DELAY: Duration = Duration::from_secs(1);
 /// How long to wait for queued logs to be written before the Ctrl-C prompt is shown.
 const PROMPT_FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long to wait for the [`image_notes`] of a failed job. Its node may be busy.
-const IMAGE_NOTES_TIMEOUT: Duration = Duration::from_secs(8);
 /// The most tasks that an array may have for its table of results to be printed.
 const RESULT_ROWS_MAX: u32 = 200;
 
@@ -121,8 +118,6 @@ struct JobFollower<'a> {
     shown_ranks: Vec<u32>,
     /// Whether the logs of those ranks were received to their end.
     are_logs_complete: bool,
-    /// Whether those logs included the [`image_notes`], which then need no separate fetch.
-    has_shown_image_notes: bool,
     /// Whether the user was notified that no coordinator is reachable, and none has answered since.
     is_disconnected: bool,
     /// The working directory of a job without uploaded code; empty for other jobs.
@@ -142,18 +137,6 @@ struct JobFollower<'a> {
     progress: LiveProgress,
     printer: LogPrinter,
     interrupts: Signal,
-}
-
-/// The lines of a chunk in which the node describes how it runs the job's container image.
-fn image_notes(chunk: &v1::LogChunk) -> Vec<String> {
-    if chunk.stream() != v1::LogStream::Stderr {
-        return Vec::new();
-    }
-    let lines = chunk
-        .data
-        .split(|byte| *byte == b'\n')
-        .filter(|line| line.starts_with(IMAGE_NOTE_PREFIX.as_bytes()));
-    lines.map(|line| text::sanitize(&String::from_utf8_lossy(line))).collect()
 }
 
 /// An input of the loop in [`JobFollower::follow`].
@@ -203,7 +186,6 @@ impl<'a> JobFollower<'a> {
             last_logs_attempt: 0,
             shown_ranks: Vec::new(),
             are_logs_complete: false,
-            has_shown_image_notes: false,
             is_disconnected: false,
             live_files_directory: String::new(),
             live_files_note_at: Some(Instant::now() + LIVE_FILES_NOTE_DELAY),
@@ -584,8 +566,6 @@ impl<'a> JobFollower<'a> {
     }
 
     fn print_log_item(&mut self, item: &LogItem) {
-        self.has_shown_image_notes |=
-            matches!(item, LogItem::Chunk(chunk) if !image_notes(chunk).is_empty());
         self.printer.print(item);
         if self.printer.is_closed(StdStream::Out) {
             // The reader of standard output has exited. Keep following the job for its exit code.
@@ -613,28 +593,7 @@ impl<'a> JobFollower<'a> {
                 self.drain_logs().await?;
             }
         }
-        if exit_code(job) != 0 && !job.image_digests.is_empty() && !self.has_shown_image_notes {
-            // The job's result is printed even if the notes do not arrive.
-            let _ = timeout(IMAGE_NOTES_TIMEOUT, self.print_image_notes()).await;
-        }
         Ok(())
-    }
-
-    /// Prints the image notes from the prepare log. They list the differences between the image and
-    /// the host, such as the working directory, which explain most failures.
-    async fn print_image_notes(&mut self) {
-        let job_id = self.job_id;
-        let attempt = self.last_logs_attempt;
-        let request = v1::LogsRequest { job_id, attempt, prepare: true, ..Default::default() };
-        let mut logs = self.session.client.logs(request);
-        while let Ok(Some(item)) = logs.next().await {
-            let LogItem::Chunk(chunk) = item else { continue };
-            let lines = image_notes(&chunk);
-            lines.iter().for_each(|line| self.printer.print_message(line));
-            if !lines.is_empty() {
-                return;
-            }
-        }
     }
 
     /// Prints the open log stream to its end.

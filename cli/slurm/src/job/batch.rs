@@ -78,7 +78,7 @@ pub(super) async fn supervise(
     tokio::select! {
         exit = wait(&mut shell) => {
             drop(tail);
-            files.note_unshared_file(settings, node_name);
+            files.note_unshared_file(settings, node_name).await;
             if exit.as_ref().is_ok_and(|exit| !exit.is_success()) {
                 files.note_error_file(node_name);
             }

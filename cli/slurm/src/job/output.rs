@@ -65,7 +65,7 @@ impl StdioFiles {
     }
 
     /// Notes for `yard why` if the stdout file is not where the submitter would look for it.
-    pub(super) fn note_unshared_file(&self, settings: &Settings, node_name: &str) {
+    pub(super) async fn note_unshared_file(&self, settings: &Settings, node_name: &str) {
         if let Ok(path) = std::path::absolute(&self.stdout_path)
             && settings.output_directory.as_ref().is_some_and(|directory| directory.lacks(&path))
         {
@@ -75,6 +75,9 @@ impl StdioFiles {
                 path.display()
             );
             let _ = writeln!(io::stderr(), "{NODE_LINE_PREFIX}{note}");
+            if let Ok(mut connection) = super::connect_to_shim() {
+                connection.record_note(note).await;
+            }
         }
     }
 

@@ -7,9 +7,7 @@
 
 use super::output_warnings::LISTED_MAX;
 use crate::text;
-use yard_common::limits::{
-    CHECKPOINT_NOTE_PREFIX, CHECKPOINT_START_OVER_PREFIX, SPOT_NOTICE_MS_MIN,
-};
+use yard_common::limits::{CHECKPOINT_NOTE_PREFIX, SPOT_NOTICE_MS_MIN};
 use yard_proto::v1::{self, CheckpointProblem, CheckpointStorage, SnapshotEvidence};
 
 /// The texts of a task's warnings. Each names the step at risk, the step from which the task would
@@ -33,14 +31,6 @@ pub fn warnings(status: &v1::CheckpointStatus, is_array: bool) -> Vec<String> {
         ));
     }
     warnings
-}
-
-/// Whether the text of a remark is a warning that an attempt started over.
-#[doc(hidden)]
-#[must_use]
-pub fn is_start_over_warning(text: &str) -> bool {
-    let text = text.strip_prefix(CHECKPOINT_NOTE_PREFIX);
-    text.is_some_and(|text| text.starts_with(CHECKPOINT_START_OVER_PREFIX))
 }
 
 /// The section of `yard show`.
@@ -204,7 +194,7 @@ fn problem_and_fix(
              checkpoint.max_grace",
         ),
         CheckpointProblem::StartedOver => (
-            format!("{CHECKPOINT_START_OVER_PREFIX}{name}, which is kept"),
+            format!("the job did not continue from {name}, which is kept"),
             "It did not read the files, or counts its steps from 0 again. Set or correct \
              checkpoint.resume_args, such as [--resume, $YARD_RESUME_FROM]; a new job continues \
              from that checkpoint with checkpoint.from and checkpoint.from_step",

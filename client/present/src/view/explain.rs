@@ -358,6 +358,11 @@ pub fn json_value(response: &v1::ExplainResponse) -> Value {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::view::remark::{note, warning};
+
+    fn task_remarks(task: Vec<v1::Remark>) -> Option<v1::ClassifiedRemarks> {
+        Some(v1::ClassifiedRemarks { task, failure: Vec::new() })
+    }
     use crate::view::job::tests::{sample_job, sample_now};
 
     fn explain_response(explanation: v1::Explanation) -> v1::ExplainResponse {
@@ -381,7 +386,7 @@ mod tests {
                 what: None,
             }],
             changes: vec![v1::Change { text: "ask for 2 nodes".into(), what: None }],
-            remarks: vec!["n1 is drained".into()],
+            classified_remarks: task_remarks(vec![note("n1 is drained")]),
             ..v1::Explanation::default()
         };
         assert_eq!(
@@ -396,7 +401,10 @@ mod tests {
     fn a_report_keeps_warnings_other_remarks_and_log_lines_apart() {
         let stderr_tail = b"estimated start: never".to_vec().into();
         let report = Report::from(&explain_response(v1::Explanation {
-            remarks: vec!["warning: the GPUs\nare idle".into(), "n1 is drained".into()],
+            classified_remarks: task_remarks(vec![
+                warning("the GPUs\nare idle"),
+                note("n1 is drained"),
+            ]),
             failure: Some(v1::FailureReport { stderr_tail, ..Default::default() }),
             ..Default::default()
         }));

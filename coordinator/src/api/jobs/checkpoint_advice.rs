@@ -3,12 +3,9 @@
 //! In the checkpoint mode `simple`, all attempts write to one directory. In the mode `published`,
 //! each attempt has its own directory, and reports its complete checkpoints.
 
-use crate::api::Api;
-use crate::api::shared::log_replicas::may_have_evacuated_copies;
-use crate::lost_nodes::is_lost_or_removed;
 use std::path::Path;
-use yard_common::id::{JobId, TaskIndex};
-use yard_common::limits::{CHECKPOINT_NOTE_PREFIX, CHECKPOINT_START_WARNING_PREFIX};
+use yard_common::id::TaskIndex;
+use yard_common::limits::CHECKPOINT_NOTE_PREFIX;
 use yard_common::spec::JobSpec;
 use yard_common::spec::policy::{Checkpoint, CheckpointMode};
 use yard_common::spec::run::Command;
@@ -21,80 +18,26 @@ use yard_proto::v1::{Explanation, Warning};
 /// path.
 const RESUME_OPTION_PREFIXES: [&str; 3] =
     ["--resume_from_checkpoint", "--resume-from-checkpoint", "--ckpt"];
-impl Api {
-    /// The checkpoint notes in the prepare log of the latest attempt's first node. If the task has
-    /// reported no checkpoint, adds a note on the consequences.
-    pub(crate) async fn checkpoint_notes(
-        &self,
-        state: &State,
-        (id, job): (JobId, &Job),
-        (task, status): (TaskIndex, &TaskStatus),
-        explanation: &Explanation,
-    ) -> Vec<String> {
-        if job.compiled.checkpoint.is_none() || status.attempt.0 == 0 {
-            return Vec::new();
-        }
-        let current_assignment = status.phase.allocation().and_then(|allocation| {
-            let assignment = state.allocations.get(allocation)?.assignments.first()?;
-            Some((allocation, (assignment.node, assignment.group_index)))
-        });
-        let find_ended_assignment = || {
-            let (allocation, record) = self.attempts.find_attempt(id, task, status.attempt)?;
-            Some((allocation, *record.assignments.first()?))
-        };
-        let mut notes = Vec::new();
-        let first_assignment =
-            current_assignment.or_else(find_ended_assignment).filter(|(_, (node, _))| {
-                !is_lost_or_removed(self, *node) || may_have_evacuated_copies(state, *node)
-            });
-        if let Some((allocation, node_and_group)) = first_assignment {
-            let attempt_key = (id, task, status.attempt);
-            let local_rank = 0;
-            let is_prepare_log = true;
-            let log = self
-                .read_log_tail(attempt_key, allocation, node_and_group, local_rank, is_prepare_log)
-                .await;
-            // The job's `prepare` command writes to the same log, and might print a secret.
-            let log = self.mask_secrets(state, job, &log).await;
-            // Skip the notes that the failure report already quotes.
-            let quoted_stderr = explanation.failure.as_ref().map(|failure| &*failure.stderr_tail);
-            let quoted_stderr = String::from_utf8_lossy(quoted_stderr.unwrap_or_default());
-            let log = String::from_utf8_lossy(&log);
-            let logged_notes = log.lines().filter(|line| line.starts_with(CHECKPOINT_NOTE_PREFIX));
-            notes.extend(
-                logged_notes.filter(|line| !quoted_stderr.contains(line)).map(str::to_string),
-            );
-        }
-        let managed_status = explanation.managed_checkpoints.as_ref();
-        let mut managed_warnings = managed_status.iter().flat_map(|status| &status.warnings);
-        if managed_warnings.any(|warning| warning.fallback.is_some()) {
-            // A fallback warning says where the attempt started, and also has the fix. So drop the
-            // node's note about the same start.
-            let start_warning_prefix =
-                format!("{CHECKPOINT_NOTE_PREFIX}{CHECKPOINT_START_WARNING_PREFIX}");
-            notes.retain(|note| !note.starts_with(&start_warning_prefix));
-        }
-        // `Job::checkpoint_of` has a managed checkpoint only once it is safe, so also check the
-        // status for one that was reported and is not safe yet. A warning counts too, since it is
-        // about a reported checkpoint.
-        let has_reported_managed_checkpoint = managed_status
-            .is_some_and(|status| !status.checkpoints.is_empty() || !status.warnings.is_empty());
-        if job.checkpoint_of(task).is_none() && !has_reported_managed_checkpoint {
-            notes.extend(no_checkpoint_note(state, job, status, explanation));
-        }
-        notes
-    }
-}
 
 /// A note for a task that has never reported a checkpoint. `None` unless the missing checkpoint
 /// matters now: a stop is waiting for one, or the next attempt will have none to resume from. Also
 /// `None` with `checkpoint.format`, since the shim then finds the checkpoints itself.
-fn no_checkpoint_note(
+pub(super) fn no_checkpoint_note(
     state: &State,
     job: &Job,
-    status: &TaskStatus,
+    (task, status): (TaskIndex, &TaskStatus),
     explanation: &Explanation,
 ) -> Option<String> {
+    // `Job::checkpoint_of` has a managed checkpoint only once it is safe, so also check the status
+    // for one that was reported and is not safe yet. A warning counts too, since it is about a
+    // reported checkpoint.
+    let managed_status = explanation.managed_checkpoints.as_ref();
+    let has_reported = job.checkpoint_of(task).is_some()
+        || managed_status
+            .is_some_and(|status| !status.checkpoints.is_empty() || !status.warnings.is_empty());
+    if job.compiled.checkpoint.is_none() || status.attempt.0 == 0 || has_reported {
+        return None;
+    }
     let spec = JobSpec::from_json(&job.spec).ok()?;
     let checkpoint = spec.checkpoint.as_ref().filter(|checkpoint| checkpoint.format.is_none())?;
     let is_stop_awaiting_checkpoint = explanation
@@ -187,11 +130,8 @@ fn overlapping_attempts_warning(
     checkpoint: &Checkpoint,
     compiled: &CompiledJob,
 ) -> Option<Warning> {
-    // Below the feature level `feature::RECOVERY`, `compiled.checkpoint` is `None`. No warning is
-    // given then, because the suggested fixes are not available.
     let may_overlap = checkpoint.mode == CheckpointMode::Simple
-        && compiled.isolation.class == IsolationClass::Fenced
-        && compiled.checkpoint.is_some();
+        && compiled.isolation.class == IsolationClass::Fenced;
     // With `checkpoint.format`, no warning is needed: all attempts must share one directory, and
     // the shim verifies its files before each attempt.
     (may_overlap && checkpoint.format.is_none() && !checkpoint.has_snapshots()).then(|| {
@@ -226,13 +166,11 @@ fn empty_resume_path_warning(command: &str) -> Option<Warning> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use yard_common::id::FeatureLevel;
     use yard_core::compile::{CompileContext, compile};
-    use yard_core::feature;
 
-    fn suggested_fixes(yaml: &str, level: FeatureLevel) -> String {
+    fn suggested_fixes(yaml: &str) -> String {
         let spec = JobSpec::from_yaml(yaml).unwrap_or_else(|problems| panic!("{problems}"));
-        let compiled = compile(&spec, &CompileContext::EMPTY).restricted_to_level(level);
+        let compiled = compile(&spec, &CompileContext::EMPTY);
         let refusals = super::super::submit::wrong_results::problems(&spec, &compiled);
         let refusals = refusals.into_iter().map(|(_, problem)| problem);
         let findings = submission_warnings(&spec, &compiled).into_iter().chain(refusals);
@@ -297,17 +235,12 @@ mod tests {
             (resume_flag_yaml, "command: |\n  cd a\n  t", "\"$@\""),
             (resume_flag_yaml, "command: |\n  cd a\n  t \"$@\"", ""),
         ] {
-            let actual_fixes =
-                suggested_fixes(&format!("{common_yaml}{case_yaml}"), feature::RESULTS);
+            let actual_fixes = suggested_fixes(&format!("{common_yaml}{case_yaml}"));
             assert!(
                 actual_fixes.contains(expected_fix)
                     && actual_fixes.is_empty() == expected_fix.is_empty(),
                 "{case_yaml}: {actual_fixes}"
             );
         }
-        // Below the feature level `RESULTS`, tasks do not get their own checkpoint directories.
-        let fixes_at_older_level =
-            suggested_fixes(&format!("{sweep_yaml}checkpoint: /c\ncommand: t"), feature::IMAGES);
-        assert!(fixes_at_older_level.contains("$YARD_TASK_INDEX"), "{fixes_at_older_level}");
     }
 }

@@ -9,7 +9,7 @@ use yard_common::spec::run::Launch;
 use yard_core::checkpoints::DurableStorage;
 use yard_core::feature;
 use yard_core::state::{Job, State};
-use yard_present::view::checkpoint_status;
+use yard_present::view::{checkpoint_status, remark};
 use yard_proto::v1;
 
 /// The role of TensorFlow's parameter servers.
@@ -67,7 +67,7 @@ pub(super) fn explanation_warnings(
     (id, job): (JobId, &Job),
     explanation: &v1::Explanation,
     is_request_for_whole_job: bool,
-) -> Vec<String> {
+) -> Vec<v1::Remark> {
     let Some(mut status) = explanation.managed_checkpoints.clone() else { return Vec::new() };
     let is_array = job.compiled.array.is_some();
     if is_array
@@ -100,7 +100,14 @@ pub(super) fn explanation_warnings(
              script save to a directory in its code, and write checkpoint: {{path: backup}}"
         ));
     }
-    warnings
+    let mut remarks: Vec<v1::Remark> = warnings.into_iter().map(remark::warning).collect();
+    // The first texts are those of `status.warnings`, in order.
+    for (remark, warning) in remarks.iter_mut().zip(&status.warnings) {
+        if warning.problem() == v1::CheckpointProblem::StartedOver {
+            remark.set_topic(v1::RemarkTopic::StartedOver);
+        }
+    }
+    remarks
 }
 
 /// A warning if the storage, which allows a user `quota_bytes`, cannot hold a task's next

@@ -200,7 +200,7 @@ fn polls_start_quickly_and_stay_within_azures_limit_even_if_the_node_flaps() {
     harness.run_until(100_000, fake_cloud(VmState::Running, &[]));
     assert_eq!(
         harness.call_times_ms("get a"),
-        [],
+        [0_u64; 0],
         "a reachable node's VM is not polled, even if the cloud does not list it"
     );
     for second in 101..=700 {
@@ -296,7 +296,7 @@ fn a_vm_of_a_deleted_machine_is_deleted_and_other_vms_without_an_intent_are_repo
     assert_eq!(harness.observations, [(5_000, Observation::UnknownVms(vec!["old".into()]))]);
     harness.run_until(120_000, fake_cloud(VmState::NotFound, &[]));
     assert_eq!(harness.send_times_ms(&Observation::UnknownVms(vec![])), [120_000]);
-    assert_eq!(harness.call_times_ms("delete old"), []);
+    assert_eq!(harness.call_times_ms("delete old"), [0_u64; 0]);
 }
 
 #[test]
@@ -330,7 +330,7 @@ fn an_unknown_vm_is_deleted_on_request_and_stays_on_record_until_it_is_gone() {
     harness.run_until(110_000, fake_cloud(VmState::NotFound, &listed_names));
     let (_, first_observation) = &harness.observations[0];
     assert_eq!(*first_observation, Observation::UnknownVms(vec!["other".into()]));
-    assert_eq!(harness.call_times_ms("delete other"), []);
+    assert_eq!(harness.call_times_ms("delete other"), [0_u64; 0]);
 }
 
 #[test]

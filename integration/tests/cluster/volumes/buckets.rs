@@ -236,7 +236,7 @@ fn s3fs_survives_throttling_and_reports_writes_lost_after_key_revocation() {
     });
     bucket.revoke_old_key();
     gate.open_with_exit_code(EXIT_SUCCESS);
-    hosts.yard(&["wait", &job]).run_expecting(125);
+    hosts.yard(&["wait", &job]).run_expecting(125).assert_stderr_has(&["writes may be lost"]);
     hosts.yard(&["why", &job]).run_ok().assert_stdout_has(&["WritesLost", "writes may be lost"]);
     assert!(!bucket.state_dir.join("objects/after").exists());
     bucket.await_log(&job, "writes may be lost: the server denied a request");

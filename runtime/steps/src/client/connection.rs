@@ -76,6 +76,13 @@ impl Connection {
         }
     }
 
+    /// Asks the shim to record a note for `yard why`. A note that cannot be recorded is dropped.
+    pub async fn record_note(&mut self, text: String) {
+        let _ = self.requests.send(ToNode { node: None, request: Request::Note(text) });
+        // The shim handles requests in order, so this answer confirms the note.
+        let _ = self.describe().await;
+    }
+
     /// Reserves a step's resources. If other steps hold them, calls `on_wait`, and waits for at
     /// most `wait_max`.
     ///

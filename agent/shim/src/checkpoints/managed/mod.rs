@@ -231,6 +231,15 @@ impl Directories {
     }
 }
 
+/// The messages for the user about where an attempt starts.
+#[derive(Debug, Default)]
+pub struct ResumeNotes {
+    /// Why the attempt does not start from the task's newest checkpoint.
+    pub fallback_warning: Option<String>,
+    /// The notes that need no action.
+    pub others: Vec<String>,
+}
+
 /// Records for the shim which checkpoint was restored: its path, relative to
 /// [`Directories::restore`], and its step. The shim prints the notes for the user.
 ///
@@ -240,9 +249,15 @@ pub fn write_resume_choice(
     shim_dir: &Path,
     resume_from: Option<(Box<str>, u64)>,
     is_from_other_job: bool,
-    notes: Vec<String>,
+    ResumeNotes { fallback_warning, others: notes }: ResumeNotes,
 ) -> io::Result<()> {
-    let choice = ResumeChoice { resume_from, is_from_other_job, notes, ..ResumeChoice::default() };
+    let choice = ResumeChoice {
+        resume_from,
+        is_from_other_job,
+        fallback_warning,
+        notes,
+        ..ResumeChoice::default()
+    };
     std::fs::write(shim_dir.join(RESUME_CHOICE_FILE), serde_json::to_vec(&choice)?)
 }
 

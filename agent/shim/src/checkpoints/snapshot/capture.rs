@@ -18,6 +18,7 @@ use std::io::{self, ErrorKind, Read};
 use std::os::unix::ffi::OsStringExt;
 use std::path::{Path, PathBuf};
 use yard_common::limits::SNAPSHOT_METADATA_PREFIX;
+use yard_common::node_event::EventKind;
 use yard_core::checkpoints::{Archive, SharedArchive};
 use yard_runtime::archive::{self, EntryKind};
 
@@ -43,10 +44,10 @@ impl Selection {
         let omitted = omitted_entries(plan, tracker, &listing);
         if let Some(name) = omitted.first().filter(|_| plan.position == 0) {
             tracker.notes.entry("omitted".into()).or_insert_with(|| {
-                format!(
+                EventKind::Checkpoint.note(format!(
                     "snapshots omit older numbered saves, such as {name}; to include more, raise \
                      checkpoint.keep"
-                )
+                ))
             });
         }
         let is_omitted =

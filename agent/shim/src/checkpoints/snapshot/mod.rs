@@ -49,6 +49,7 @@ use std::path::Path;
 use std::time::{Duration, Instant, SystemTime};
 use tracker::{Owner, Tracker};
 use yard_agent_sys::boot_clock_ms;
+use yard_common::node_event::{EventKind, NodeEvent};
 use yard_core::checkpoints::{Archive, Evidence, PartSave, ResumeCheck};
 use yard_runtime::digest::Hash;
 
@@ -96,7 +97,7 @@ pub struct News {
     /// The sequence of a save that has settled.
     pub sequence: Option<u64>,
     /// Messages for the user.
-    pub notes: Vec<String>,
+    pub notes: Vec<NodeEvent>,
     /// Whether the ranks have exited.
     pub has_exited: bool,
     /// After the exit, whether any file has changed since the last capture.
@@ -130,7 +131,7 @@ pub fn unpack_order(position: u32, own_position: u32) -> (bool, bool, u32) {
 pub(super) fn unpreserved_model_warning(workdir: &Path, started_wall_ms: u64) -> Option<String> {
     let model = unpreserved::find_model(workdir, &[], started_wall_ms)?;
     Some(format!(
-        "warning: the job has saved {}, but would start from the beginning after a node failure. \
+        "the job has saved {}, but would start from the beginning after a node failure. \
          To resume, add to the job file: checkpoint: {{path: {}}}",
         model.display(),
         unpreserved::suggested_path(&model)
@@ -210,7 +211,11 @@ fn watch(shim_dir: &Path, store: &Store, known_sequence: u64) -> io::Result<News
                 let warning = misplaced_model_warning(&plan, state);
                 let is_confirmed = std::mem::replace(&mut has_found_model, warning.is_some());
                 if let Some(warning) = warning.filter(|_| is_confirmed) {
-                    state.tracker.notes.entry("unpreserved".into()).or_insert(warning);
+                    state
+                        .tracker
+                        .notes
+                        .entry("unpreserved".into())
+                        .or_insert(EventKind::Checkpoint.warning(warning));
                 }
             }
             if state.tracker.burst.is_some() {
@@ -233,7 +238,7 @@ fn misplaced_model_warning(plan: &Plan, state: &Tracking) -> Option<String> {
     let preserved: Vec<&Path> = plan.roots.iter().map(|root| &*root.on_node).collect();
     let model = unpreserved::find_model(&workdir.on_node, &preserved, state.started_wall_ms)?;
     Some(format!(
-        "warning: the job has saved {}, which is outside checkpoint.path and would be lost with \
+        "the job has saved {}, which is outside checkpoint.path and would be lost with \
          the node. If it is a checkpoint, write checkpoint: {{path: {}}}",
         model.display(),
         unpreserved::suggested_path(&model)
@@ -249,7 +254,8 @@ fn note_cross_node_reads(plan: &Plan, tracker: &mut Tracker) {
     let mut roots = plan.roots.iter().filter(|root| !root.is_output);
     let message = roots.find_map(|root| {
         let message = cross_node_reads::find_message(&root.on_node, SystemTime::UNIX_EPOCH)?;
-        Some(message.replace(&*root.on_node.to_string_lossy(), &root.in_job.to_string_lossy()))
+        let (on_node, in_job) = (root.on_node.to_string_lossy(), root.in_job.to_string_lossy());
+        Some(NodeEvent { text: message.text.replace(&*on_node, &in_job), ..message })
     });
     tracker.notes.extend(message.map(|message| (KEY.into(), message)));
 }
@@ -280,10 +286,10 @@ fn finish(plan: &Plan, store: &Store, now_ms: u64) -> io::Result<News> {
         if state.final_listing.is_none() {
             keep_final_files(store, state, &mut listing)?;
             if plan.position == 0 && store.has_read_restored() == Some(false) {
-                let note = "warning: the ranks exited without reading the restored checkpoint. \
+                let note = "the ranks exited without reading the restored checkpoint. \
                     If the job has succeeded, it has not continued its training; check \
                     its logs";
-                state.tracker.notes.insert("unread".into(), note.into());
+                state.tracker.notes.insert("unread".into(), EventKind::Checkpoint.warning(note));
             }
         }
         // A job that has deleted all its files keeps its last snapshot.

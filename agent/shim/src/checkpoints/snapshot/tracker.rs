@@ -15,6 +15,7 @@ use super::names;
 use minicbor::{Decode, Encode};
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
+use yard_common::node_event::{EventKind, NodeEvent};
 use yard_core::checkpoints::{
     DELETED_DIRECTORIES_MAX, Evidence, NodeSave, PartSave, ResumeCheck, SAVE_PAUSE_MS_MAX,
 };
@@ -59,12 +60,16 @@ pub(super) struct Tracker {
     pub(super) resume_check: Option<ResumeCheck>,
     #[n(10)]
     temporary_modified_ns: Option<i64>,
-    /// Messages for the user, by a key that prevents repetitions.
+    /// Unused. After a rollback, 0.26.0 cannot decode the state without this field.
     #[n(11)]
-    pub(super) notes: BTreeMap<String, String>,
+    untyped_notes: BTreeMap<String, String>,
     /// The last directories of numbered saves in which the job has deleted files, oldest first.
     #[n(12)]
     pruned_directories: Vec<String>,
+    /// Messages for the user, by a key that prevents repetitions.
+    #[n(13)]
+    #[cbor(default)]
+    pub(super) notes: BTreeMap<String, NodeEvent>,
 }
 
 #[derive(Clone, Copy, Debug, Encode, Decode)]
@@ -274,13 +279,13 @@ impl Tracker {
                 }
                 None => return,
             };
-            self.notes.entry("blocked".into()).or_insert(format!("warning: {warning}"));
+            self.notes.entry("blocked".into()).or_insert(EventKind::Checkpoint.warning(warning));
         } else if let Some((defect, since_ms)) = &self.newest.defect
             && has_expired(*since_ms)
             && !self.newest.is_overdue
         {
             let warning = format!("the job will not resume from its newest save, because {defect}");
-            self.notes.entry("partial".into()).or_insert(format!("warning: {warning}"));
+            self.notes.entry("partial".into()).or_insert(EventKind::Checkpoint.warning(warning));
             self.newest.is_overdue = true;
             self.sequence += 1;
             self.due = Some((self.sequence, now_ms));
@@ -406,7 +411,9 @@ impl Tracker {
             self.history.log_slots.insert(slot.clone());
         } else if is_open_log && content.is_binary {
             self.notes.entry("open".into()).or_insert_with(|| {
-                format!("{name} stays open, so it triggers no snapshot, and is copied as it is")
+                EventKind::Checkpoint.note(format!(
+                    "{name} stays open, so it triggers no snapshot, and is copied as it is"
+                ))
             });
         }
         let owner = Owner::ThisNode;

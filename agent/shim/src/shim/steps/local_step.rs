@@ -235,6 +235,7 @@ impl LocalStep {
                 }
             }
             Request::Describe
+            | Request::Note(_)
             | Request::Reserve(..)
             | Request::Finish(_)
             | Request::Control(..)

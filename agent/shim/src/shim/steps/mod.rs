@@ -34,6 +34,7 @@ use std::os::unix::net::UnixListener;
 use yard_agent_base::lease_file::LeaseFile;
 use yard_agent_sys as sys;
 use yard_agent_sys::WaitStatus;
+use yard_common::node_event::EventKind;
 use yard_steps::limits::GANG_BACKLOG_BYTES_MAX;
 use yard_steps::protocol::{Event, FromNode, JOB_FIRST_NODE, JobInfo, JobNode, Request};
 use yard_steps::tails::StepTail;
@@ -168,6 +169,11 @@ impl Steps {
             }
             (Request::Describe | Request::Reserve(..) | Request::Prepare(_), None) => {
                 self.events.push((client, Event::Failed("the attempt is being stopped".into())));
+            }
+            (Request::Note(text), _) => {
+                if let Some(context) = context {
+                    context.task.task_launch.record_event(&EventKind::General.note(text));
+                }
             }
             (Request::Prepare(launch), Some(context)) => match LocalStep::new(*launch, context) {
                 Ok(step) => drop(self.local_steps.entry(client).or_insert(step)),

@@ -10,11 +10,12 @@ use std::io::{self, Write};
 use std::time::{Duration, SystemTime};
 use yard_agent_base::metric_spool::SpoolFile;
 use yard_agent_base::paths::Paths;
-use yard_agent_base::task_files::open_for_appending;
+use yard_agent_base::task_files::{open_for_appending, record_event};
 use yard_common::format_duration;
+use yard_common::node_event::EventKind;
 
-const METRICS_LOST_MESSAGE: &str = "yard: some metrics of this attempt are lost: no coordinator \
-    stored them before the machine was removed; see yard doctor\n";
+const METRICS_LOST_MESSAGE: &str = "some metrics of this attempt are lost: no coordinator \
+    stored them before the machine was removed; see yard doctor";
 
 /// The attempts with unsent metrics, and when each wrote its newest spool file.
 pub(super) fn find_unsent(paths: &Paths) -> io::Result<BTreeMap<TaskAttempt, SystemTime>> {
@@ -61,8 +62,11 @@ pub(super) fn report_loss_once(
         return false;
     }
     tracing::warn!(job = %attempt.job, "abandoning metrics that no coordinator has stored");
-    let log = open_for_appending(&attempt.directory(paths).join("prepare.err"));
-    log.and_then(|mut log| log.write_all(METRICS_LOST_MESSAGE.as_bytes())).is_ok()
+    let (directory, event) =
+        (attempt.directory(paths), EventKind::General.note(METRICS_LOST_MESSAGE));
+    record_event(&directory, &event);
+    let log = open_for_appending(&directory.join("prepare.err"));
+    log.and_then(|mut log| log.write_all(event.log_line().as_bytes())).is_ok()
 }
 
 #[cfg(test)]

@@ -17,6 +17,7 @@ mod failure_report;
 mod findings;
 mod leases;
 pub(super) mod message;
+mod node_events;
 mod plan;
 pub(super) mod policies;
 pub(super) mod pool_waits;
@@ -30,7 +31,7 @@ mod unavailable_mounts;
 mod unreachable_nodes;
 
 use crate::api::Api;
-use crate::api::jobs::{managed_checkpoint_advice, task_positions};
+use crate::api::jobs::{checkpoint_advice, managed_checkpoint_advice, task_positions};
 use crate::api::shared::read::View;
 use crate::api::shared::refusal::Refusal;
 use crate::api::watchdog::hung_task;
@@ -42,7 +43,7 @@ use retried_task::last_retried_task;
 use std::io;
 use unreachable_nodes::unreachable_nodes_of;
 use yard_common::ExitCause;
-use yard_common::id::{AllocationId, JobId, TaskIndex};
+use yard_common::id::{AllocationId, AttemptNumber, JobId, TaskIndex};
 use yard_common::limits::{
     REPORTED_DELAYED_ASSIGNMENTS_MAX, REPORTED_DELAYED_EXPORTS_MAX, STALL_OUTLIERS_MAX,
 };
@@ -55,7 +56,6 @@ use yard_core::portal::NotificationTrigger;
 use yard_core::stall::{Outliers, find_outliers};
 use yard_core::state::{Allocation, Job, State, TaskPhase, TaskStatus};
 use yard_present::text;
-use yard_present::view::checkpoint_status::is_start_over_warning;
 use yard_present::view::{progress, remark, search};
 use yard_proto::v1;
 use yard_proto::v1::constraint::What as ConstraintKind;
@@ -172,8 +172,11 @@ impl Api {
             attempt_status.hang = self.describe_hang(&view.state, (id, job), (task, status)).await;
             self.add_cached_straggler(attempt_status, view, job, task);
         }
-        explanation.classified_remarks.get_or_insert_default().failure =
-            explanation.failure.iter().flat_map(remark::from_failure_report).collect();
+        let failed_attempt = explanation.failure.as_ref().map(|it| AttemptNumber(it.attempt));
+        if let Some(attempt) = failed_attempt.filter(|attempt| *attempt != status.attempt) {
+            explanation.classified_remarks.get_or_insert_default().failure =
+                self.storage_remarks(&view.state, (id, job), task, attempt).await;
+        }
         self.add_remarks(view, (id, job), (task, status), covers_whole_job, explanation).await;
     }
 
@@ -248,19 +251,12 @@ impl Api {
         );
         if let Some(status) = &explanation.managed_checkpoints {
             let quota = self.checkpoint_quota(state);
-            checkpoint_warnings.extend(managed_checkpoint_advice::quota_warning(status, quota));
-        }
-        let mut recorded =
-            explanation.managed_checkpoints.iter().flat_map(|status| &status.warnings);
-        if recorded.any(|warning| warning.problem() == v1::CheckpointProblem::StartedOver) {
-            // That warning repeats the node's, and also names the kept checkpoint.
-            remarks.retain(|remark| !is_start_over_warning(&remark.text));
+            let warning = managed_checkpoint_advice::quota_warning(status, quota);
+            checkpoint_warnings.extend(warning.map(remark::warning));
         }
         let output_warnings = self.earlier_output_warnings(view, (id, job), (task, status)).await;
         remarks.extend(output_warnings.into_iter().map(remark::warning));
-        for task_remark in
-            remarks.into_iter().chain(checkpoint_warnings.into_iter().map(remark::warning))
-        {
+        for task_remark in remarks.into_iter().chain(checkpoint_warnings) {
             remark::append(explanation, task_remark);
         }
     }
@@ -289,8 +285,7 @@ impl Api {
         attempt_status.unheard = unreachable_nodes_of(state, status, now_ms);
     }
 
-    /// All remarks about a task. A checkpoint note or a warning about a finding is listed only
-    /// once, even if the job's stderr repeats it.
+    /// All remarks about a task.
     async fn task_remarks(
         &self,
         view: &View,
@@ -298,22 +293,19 @@ impl Api {
         (task, status): (TaskIndex, &TaskStatus),
         explanation: &v1::Explanation,
     ) -> Vec<v1::Remark> {
-        let mut remarks: Vec<v1::Remark> = if status.phase == TaskPhase::Succeeded {
-            let lines = self.final_stderr_messages(id, task, status.attempt).await.join("\n");
-            let lines = self.mask_secrets(&view.state, job, lines.as_bytes()).await;
-            String::from_utf8_lossy(&lines).lines().map(remark::from_labeled_text).collect()
-        } else {
+        let state = &view.state;
+        let mut remarks = Vec::new();
+        if status.phase != TaskPhase::Succeeded {
             let drains = self.describe_task_drains(view, (id, job), (task, status), explanation);
-            drains.into_iter().map(remark::note).collect()
-        };
-        remarks.extend(self.unsaved_data_remarks(&view.state, (id, job), (task, status)).await);
-        let mut warnings_and_notes = self.warnings_from_findings((id, job), task, status).await;
-        let checkpoint_notes =
-            self.checkpoint_notes(&view.state, (id, job), (task, status), explanation).await;
-        warnings_and_notes
-            .extend(checkpoint_notes.iter().map(|note| remark::from_labeled_text(note)));
-        remarks.retain(|remark| warnings_and_notes.iter().all(|other| other.text != remark.text));
-        remarks.extend(warnings_and_notes);
+            remarks.extend(drains.into_iter().map(remark::note));
+        }
+        remarks.extend(saving::still_saving_note(state, job, status).map(remark::note));
+        let findings = self.read_findings(state, (id, task, status.attempt)).await;
+        remarks.extend(self.warnings_from_findings((id, job), (task, status), &findings).await);
+        remarks
+            .extend(self.event_remarks(state, job, &findings, status.attempt, explanation).await);
+        let note = checkpoint_advice::no_checkpoint_note(state, job, (task, status), explanation);
+        remarks.extend(note.map(remark::note));
         remarks.extend(self.step_remarks(view, (id, job), (task, status)).await);
         remarks.extend(self.checkpoint_interval_note(view, (id, job)).await);
         remarks.extend(self.lease_warnings(&view.state, job, status).await);

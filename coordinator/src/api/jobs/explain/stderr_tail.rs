@@ -1,7 +1,6 @@
 //! Reads the last lines of a rank's stderr for an explanation, from its node or from the
 //! coordinators' copies.
 
-use super::saving::find_write_loss_message;
 use crate::api::Api;
 use crate::api::shared::evacuated_logs::EvacuatedLogs;
 use crate::api::shared::log_replicas::{ReplicaReader, last_lines_offset};
@@ -15,6 +14,7 @@ use tokio::time::timeout;
 use yard_common::ExitCause;
 use yard_common::id::{AllocationId, AttemptNumber, JobId, NodeId, TaskIndex};
 use yard_common::log_labels::NODE_LINE_PREFIX;
+use yard_core::launch::Finding;
 use yard_proto::internal::agent_data_message::Payload as AgentPayload;
 use yard_proto::internal::{AssignmentRef, LogSource, ReadLogsRequest, coordinator_data_message};
 use yard_proto::v1::{FailureReport, LogStream};
@@ -85,28 +85,6 @@ impl Api {
         [stdout_tail, stderr_tail].concat().into()
     }
 
-    /// The `yard: ` messages at the end of the stderr of a successful attempt's first rank, for
-    /// example that orphaned processes were killed. A message about failing or lost writes to a
-    /// volume is included even if other output follows it, as long as it is among the last lines.
-    pub(crate) async fn final_stderr_messages(
-        &self,
-        job: JobId,
-        task: TaskIndex,
-        attempt: AttemptNumber,
-    ) -> Vec<String> {
-        let journal_entry = self.attempts.find_attempt(job, task, attempt);
-        let first_assignment =
-            journal_entry.and_then(|(id, record)| Some((id, *record.assignments.first()?)));
-        let Some((allocation, node_and_group)) = first_assignment else { return Vec::new() };
-        let attempt_key = (job, task, attempt);
-        let local_rank = 0;
-        let is_prepare_log = false;
-        let tail = self
-            .read_log_tail(attempt_key, allocation, node_and_group, local_rank, is_prepare_log)
-            .await;
-        final_messages(&String::from_utf8_lossy(&tail))
-    }
-
     /// The last lines of a rank's stderr. With `is_prepare_log`, reads the prepare log instead,
     /// which the node wrote before the ranks started.
     pub(crate) async fn read_log_tail(
@@ -137,10 +115,12 @@ impl Api {
             task_index: task,
             attempt: attempt.0,
         };
+        // A findings file is small, and its oldest events count as much as its newest.
+        let is_findings = is_prepare_log && source.local_rank == Finding::FINDINGS_FILE_LOCAL_RANK;
         let request = ReadLogsRequest {
             assignment: Some(assignment),
             sources: vec![source],
-            tail_lines: FAILURE_TAIL_LINES,
+            tail_lines: if is_findings { 0 } else { FAILURE_TAIL_LINES },
             read_prepare_log: is_prepare_log,
             ..ReadLogsRequest::default()
         };
@@ -219,20 +199,6 @@ impl Api {
     }
 }
 
-/// Selects the messages of [`Api::final_stderr_messages`] from the last lines of stderr.
-fn final_messages(tail: &str) -> Vec<String> {
-    let mut messages = Vec::new();
-    let mut is_at_end = true;
-    for line in tail.lines().rev() {
-        let final_message = line.strip_prefix(NODE_LINE_PREFIX).filter(|_| is_at_end);
-        is_at_end = final_message.is_some();
-        let message = final_message.or_else(|| find_write_loss_message(line));
-        messages.extend(message.map(str::to_string));
-    }
-    messages.reverse();
-    messages
-}
-
 /// Appends `data` to `tail`, and keeps only the last [`FAILURE_TAIL_BYTES_MAX`] bytes.
 fn append_to_tail(tail: &mut Vec<u8>, data: &[u8]) {
     tail.extend_from_slice(&data[data.len().saturating_sub(FAILURE_TAIL_BYTES_MAX)..]);
@@ -252,23 +218,5 @@ mod tests {
         assert_eq!((tail.len(), tail[0]), (FAILURE_TAIL_BYTES_MAX, b'c'));
         append_to_tail(&mut tail, &vec![b'y'; 2 * FAILURE_TAIL_BYTES_MAX]);
         assert_eq!((tail.len(), tail[0]), (FAILURE_TAIL_BYTES_MAX, b'y'));
-    }
-
-    #[test]
-    fn lost_writes_are_reported_from_anywhere_in_the_tail() {
-        let tail = "yard: mounts: /a: writes may be lost\n\
-                    yard: mounts: /a: the volume's secret has changed\n\
-                    yard: an earlier message\n\
-                    step 7 may be lost\n\
-                    50%yard: mounts: /b: writes may be lost\n\
-                    yard: mounts: /c: writes may be lost\n\
-                    yard: the last message\n";
-        let expected = [
-            "mounts: /a: writes may be lost",
-            "mounts: /b: writes may be lost",
-            "mounts: /c: writes may be lost",
-            "the last message",
-        ];
-        assert_eq!(final_messages(tail), expected);
     }
 }

@@ -164,7 +164,7 @@ impl Node {
     }
 
     fn handle(&mut self, news: News) {
-        self.notes.extend(news.notes);
+        self.notes.extend(news.notes.iter().map(ToString::to_string));
         if let Some(sequence) = news.sequence.filter(|sequence| *sequence > self.known_sequence) {
             self.known_sequence = sequence;
             self.capture(/* has_succeeded */ false);

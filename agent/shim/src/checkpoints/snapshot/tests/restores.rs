@@ -134,7 +134,10 @@ fn an_unread_checkpoint_shows_that_the_job_started_over() {
     let mount_flags = rustix::fs::statvfs(node.directory.path()).unwrap().f_flag;
     let records_reads = !mount_flags.contains(rustix::fs::StatVfsMountFlags::NOATIME);
     let notes = node.resumed().exit().notes;
-    assert_eq!(notes.iter().any(|note| note.contains("exited without reading")), records_reads);
+    assert_eq!(
+        notes.iter().any(|note| note.text.contains("exited without reading")),
+        records_reads
+    );
     for expected in [ResumeCheck::StartedOver, ResumeCheck::Loaded] {
         let mut resumed = node.resumed();
         resumed.read("out/vocabulary");
@@ -182,7 +185,7 @@ fn a_gang_that_may_load_its_best_checkpoint_is_warned_at_its_first_save() {
     for node_count in [1, 2] {
         let mut node = Node::with_plan(|plan| plan.node_count = node_count).restored_from(&[]);
         node.save(&["out/v0/last.ckpt"], "ModelCheckpoint{'monitor': 'loss'} best_model_path");
-        let has_warned = node.notes.iter().any(|note| note.starts_with("warning: if the script"));
+        let has_warned = node.notes.iter().any(|note| note.contains("warning: if the script"));
         assert_eq!(has_warned, node_count == 2);
     }
 }
