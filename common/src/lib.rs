@@ -20,7 +20,8 @@
 //! - `heartbeat`: the heartbeat interval and the lease that suit the size of a cluster
 //! - `unix_account`: the names and UIDs of the accounts that agents and `yard deploy` create
 //! - `limits`: the limits that several crates share, with compile-time checks of their relations
-//! - `log_labels`: the labels that identify a node's messages in a job's logs
+//! - `log_labels`: the prefixes of a node's lines in a job's logs, and of batch scoring warnings
+//! - `node_event`: a node's typed messages about an attempt, such as lost writes
 //! - `version`: the oldest version that this one works with, and the refusal of older ones
 //! - `code`: error codes, not a job's code; each has a page in `docs/errors`
 //! - `diagnostic`: the type of errors and advice, with a code, a field, a message and a fix
@@ -47,6 +48,8 @@ pub mod limits;
 #[doc(hidden)]
 pub mod log_labels;
 pub mod name;
+#[doc(hidden)]
+pub mod node_event;
 pub mod reason;
 pub mod spec;
 pub mod state;

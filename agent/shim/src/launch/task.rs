@@ -26,6 +26,7 @@ use yard_agent_base::subprogram::Subprogram;
 use yard_agent_base::task_files::{self, TaskLogFiles};
 use yard_agent_sys::{CpuBinding, ProcessLimit};
 use yard_common::id::{AttemptNumber, TaskIndex};
+use yard_common::node_event::{EventKind, NodeEvent};
 use yard_core::launch::{RANK_PIPES_DIR, StartMode, default_port};
 
 /// Which of a task's processes this node's shim starts.
@@ -266,8 +267,14 @@ impl Sandbox {
             let process = new_process(Some(local_rank), &argv, &variables, log_files)?;
             processes.push(Process { cpu_binding: self.rank_cpu_binding(local_rank), ..process });
         }
+        let events = self.start_events();
+        for event in &events {
+            task_files::record_event(&context.log_files.directory, event);
+        }
         if let Some(first_process) = processes.first_mut() {
-            first_process.stderr_preamble = self.stderr_preamble();
+            let printed_events = events.iter().filter(|event| event.kind != EventKind::Image);
+            let preamble: String = printed_events.map(NodeEvent::log_line).collect();
+            first_process.stderr_preamble = Some(preamble).filter(|text| !text.is_empty());
         }
         Ok(TaskLaunch {
             duty,
@@ -315,21 +322,27 @@ impl Sandbox {
         }
     }
 
-    /// The text that starts the stderr of this node's first process: warnings about the virtual
-    /// environment, and notes about checkpoints.
-    fn stderr_preamble(&self) -> Option<String> {
-        let to_shim_path = |path: &Path| self.to_shim_path(path);
-        let mut preamble = match &self.virtual_env {
-            _ if self.container.is_some() => None,
-            Some(activation) => activation.warnings_text(),
-            None => virtual_env::missing_environment_warning(
-                &self.launch.env,
-                to_shim_path,
-                &self.shim_input.settings.node_name,
-            ),
-        };
-        self.add_checkpoint_notes(&mut preamble);
-        preamble
+    /// The events with which each task starts: those about the virtual environment, and those of
+    /// the preparation.
+    fn start_events(&self) -> Vec<NodeEvent> {
+        let mut events = Vec::new();
+        match &self.virtual_env {
+            _ if self.container.is_some() => {}
+            Some(activation) => {
+                let to_event = |text| EventKind::General.warning(format!("python: {text}"));
+                events.extend(activation.warnings.iter().map(to_event));
+            }
+            None => {
+                let text = virtual_env::missing_environment_warning(
+                    &self.launch.env,
+                    |path| self.to_shim_path(path),
+                    &self.shim_input.settings.node_name,
+                );
+                events.extend(text.map(|text| EventKind::General.note(text)));
+            }
+        }
+        events.extend_from_slice(&self.events);
+        events
     }
 
     /// Creates the directory of the log pipes for ranks that a launcher starts, and returns the
@@ -536,7 +549,12 @@ impl TaskLaunch {
         let _ = file.and_then(|mut file| file.write_all(format!("{line}\n").as_bytes()));
     }
 
-    /// Flushes the task's logs, and the record of their export. The error is a message for the user.
+    /// Records an event of this task for `yard why`.
+    pub(crate) fn record_event(&self, event: &NodeEvent) {
+        task_files::record_event(&self.context.log_files.directory, event);
+    }
+
+    /// Flushes the task's logs, and the record of their export. The error is for the user.
     pub(crate) fn flush_logs(&self, sandbox: &Sandbox) -> Result<(), String> {
         let data_directory = Path::new(&sandbox.shim_input.settings.data_directory);
         let directory = &self.context.log_files.directory;
