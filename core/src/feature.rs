@@ -1,7 +1,7 @@
 //! Feature levels: their names, what each adds, and the version that introduced it.
 //!
-//! Code compares the cluster's level with these names, never with numbers. docs/adr/upgrades.md
-//! describes how to add a level.
+//! Code compares the cluster's level with these names, never with numbers. The levels in [`replay`]
+//! occur only in stored data. docs/adr/upgrades.md describes how to add a level.
 
 use yard_common::id::FeatureLevel;
 pub use yard_common::version::FEATURE_LEVEL_MIN;
@@ -21,18 +21,32 @@ pub struct Level {
 
 /// Defines a constant per level, and the table of all levels.
 macro_rules! levels {
-    ($($number:literal $name:ident $version:literal $adds:literal,)*) => {
+    (replay { $($replayed:tt)* } $($current:tt)*) => {
+        /// The levels up to [`FEATURE_LEVEL_MIN`], which every cluster has once it serves requests.
+        /// Only the state machine compares with them, so that an old log replays as it was applied.
+        pub mod replay {
+            use super::FeatureLevel;
+            levels!(constants $($replayed)*);
+        }
+        levels!(constants $($current)*);
+        levels!(table $($replayed)* $($current)*);
+    };
+    (constants $($number:literal $name:ident $version:literal $adds:literal,)*) => {
         $(#[doc = $adds]
         pub const $name: FeatureLevel = FeatureLevel($number);)*
-
+    };
+    (table $($number:literal $name:ident $version:literal $adds:literal,)*) => {
         /// All levels, in ascending order.
-        pub const LEVELS: &[Level] = &[
-            $(Level { number: $name, name: stringify!($name), version: $version, adds: $adds }),*
-        ];
+        pub const LEVELS: &[Level] = &[$(Level {
+            number: FeatureLevel($number),
+            name: stringify!($name),
+            version: $version,
+            adds: $adds,
+        }),*];
     };
 }
 
-levels! {
+levels! { replay {
     0 INITIAL "0.1.0" "The commands of the first release.",
     1 NODE_FAULTS "0.1.0" "Cordons for node faults only, taking back unstarted tasks from nodes, \
         and looser rules for user names and logins.",
@@ -76,6 +90,7 @@ levels! {
         that counts only such dependents.",
     31 EXPIRED_REPAIRS "0.26.0" "A gang releases its nodes on time even if the leader was paused \
         during its diagnosis.",
+}
     32 VERIFIED_RESULTS "0.27.0" "Nodes report all of their subnets, and get no jobs while their \
         control stream is broken. A job fails if a part of its command, a write or a scored item \
         does. A retry of an array has all of its tasks.",
@@ -106,7 +121,7 @@ mod tests {
     #[test]
     fn every_new_level_has_its_own_version() {
         // Versions before 0.3.0 covered several levels each.
-        let later_levels = &LEVELS[IMAGES.0 as usize..];
+        let later_levels = &LEVELS[replay::IMAGES.0 as usize..];
         for (previous_level, level) in later_levels.iter().zip(&later_levels[1..]) {
             let is_newer = major_and_minor(previous_level.version) < major_and_minor(level.version);
             assert!(is_newer, "level {} needs a new minor version", level.name);

@@ -236,7 +236,7 @@ pub fn decide(
             return RetryVerdict::Finish(TaskOutcome::Failed);
         }
         // A resize benefits the task, and costs no retry.
-        (ExitCause::Resized, _) if level >= feature::RECOVERY => {
+        (ExitCause::Resized, _) if level >= feature::replay::RECOVERY => {
             return RetryVerdict::Retry { delay_ms: 0, counts };
         }
         // Any other stop that the owner or an operator requested, such as a requeue, costs no
@@ -273,7 +273,7 @@ pub fn decide(
     // Two cases need no backoff. A preempted task did nothing wrong, and waits in the queue anyway.
     // After a lost node, a delay does not help: the node does not return, and other nodes are as
     // good now as later.
-    let is_node_lost = cause == ExitCause::NodeLost && level >= feature::NODE_FAULTS;
+    let is_node_lost = cause == ExitCause::NodeLost && level >= feature::replay::NODE_FAULTS;
     let delay_ms =
         if fault == Fault::Reclaim || is_node_lost { 0 } else { backoff_ms(policy, *spent_count) };
     *spent_count = spent_count.saturating_add(1);
@@ -316,7 +316,7 @@ pub fn reset_infra_after_long_run(
 ) -> RetryCounts {
     let reset_runtime_ms = policy.reset_runtime_ms.unwrap_or(RETRY_RESET_RUNTIME_MS);
     let should_reset =
-        level >= feature::NODE_FAULTS && runtime_ms > 0 && runtime_ms >= reset_runtime_ms;
+        level >= feature::replay::NODE_FAULTS && runtime_ms > 0 && runtime_ms >= reset_runtime_ms;
     if should_reset { RetryCounts { infra: 0, ..counts } } else { counts }
 }
 

@@ -174,7 +174,11 @@ impl WatchdogCommand {
             Conclusion::Paced(_) => true,
             Conclusion::Recovered | Conclusion::Restart => false,
         };
-        if needs_resume_rules { feature::RESUME_RULES } else { feature::AUTO_RESUME }
+        if needs_resume_rules {
+            feature::replay::RESUME_RULES
+        } else {
+            feature::replay::AUTO_RESUME
+        }
     }
 }
 

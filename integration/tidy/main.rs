@@ -16,6 +16,7 @@ mod lexer;
 mod limits;
 mod module_cycles;
 mod mutants;
+mod replayed_levels;
 mod repo;
 mod rust;
 mod sdk;

@@ -17,9 +17,9 @@ use yard_agent_base::shim_dir::RECORD_FILE;
 use yard_agent_shim::shim::message::{FromShim, ShimState};
 use yard_agent_shim::shim::record::RecordedState;
 use yard_agent_shim::shim::{read_checkpoint, read_progress};
-use yard_common::version::parse_version;
 use yard_common::id::BootId;
 use yard_common::state::AssignmentState;
+use yard_common::version::parse_version;
 use yard_core::agent::{
     AssignmentId, AssignmentRecord, ObservedShim, PersistentState, ShimInstruction,
 };

@@ -6,8 +6,8 @@ use futures_util::future::join_all;
 use std::collections::BTreeMap;
 use thiserror::Error;
 use yard_autoscaler::{OldAgentAction, Program, machines_with_older_agents, old_agents};
-use yard_common::version::parse_version;
 use yard_common::id::{MachineId, MemberId, PoolId};
+use yard_common::version::parse_version;
 use yard_core::launch::file_server_exports_by_node;
 use yard_core::state::State;
 

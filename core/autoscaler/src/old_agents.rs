@@ -4,8 +4,8 @@
 //! agent. So whichever agents new machines get, an upgrade replaces each machine at most once.
 
 use crate::limits::{AGENT_REPLACEMENTS_MAX, AGENT_REPLACEMENTS_PERCENT_MAX};
-use yard_common::version::parse_version;
 use yard_common::id::{MachineId, PoolId};
+use yard_common::version::parse_version;
 use yard_core::provision::{Machine, MachinePhase};
 use yard_core::state::State;
 

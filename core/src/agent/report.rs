@@ -89,16 +89,20 @@ impl Report {
         match &self.kind {
             ReportKind::Exited(exits) => {
                 let causes = exits.iter().flat_map(|exit| [Some(exit.cause), exit.actual_status]);
-                causes.flatten().map(feature_level_of_cause).max().unwrap_or(feature::INITIAL)
+                causes
+                    .flatten()
+                    .map(feature_level_of_cause)
+                    .max()
+                    .unwrap_or(feature::replay::INITIAL)
             }
             ReportKind::Ready
             | ReportKind::Started(_)
             | ReportKind::Recalled(_)
             | ReportKind::Reaped
             | ReportKind::Stalled { .. }
-            | ReportKind::Active => feature::INITIAL,
-            ReportKind::Checkpoint(_) | ReportKind::CheckpointProgress => feature::RECOVERY,
-            ReportKind::Progress(_) => feature::SEARCH,
+            | ReportKind::Active => feature::replay::INITIAL,
+            ReportKind::Checkpoint(_) | ReportKind::CheckpointProgress => feature::replay::RECOVERY,
+            ReportKind::Progress(_) => feature::replay::SEARCH,
             ReportKind::WritesLost => feature::VERIFIED_RESULTS,
         }
     }
@@ -125,13 +129,13 @@ impl Report {
 /// The feature level that introduced a cause.
 fn feature_level_of_cause(cause: ExitCause) -> FeatureLevel {
     match cause {
-        ExitCause::NodeOutOfMemory => feature::NODE_FAULTS,
-        ExitCause::InputMissing(_) => feature::POOL_VOLUMES,
-        ExitCause::PrepareFailed(PrepareStep::ImageRefused) => feature::IMAGES,
+        ExitCause::NodeOutOfMemory => feature::replay::NODE_FAULTS,
+        ExitCause::InputMissing(_) => feature::replay::POOL_VOLUMES,
+        ExitCause::PrepareFailed(PrepareStep::ImageRefused) => feature::replay::IMAGES,
         IMAGE_CREDENTIALS_EXPIRED
         | SECRET_KEY_LOST
-        | ExitCause::PrepareFailed(PrepareStep::CodeLost) => feature::RESTORE_AND_ACCESS,
-        _ => feature::INITIAL,
+        | ExitCause::PrepareFailed(PrepareStep::CodeLost) => feature::replay::RESTORE_AND_ACCESS,
+        _ => feature::replay::INITIAL,
     }
 }
 
@@ -170,11 +174,11 @@ mod tests {
             kind: ReportKind::Exited(vec![exit]),
         };
         for (cause, actual_status, level) in [
-            (ExitCause::OutOfMemory, None, feature::INITIAL),
-            (ExitCause::NodeOutOfMemory, None, feature::NODE_FAULTS),
-            (ExitCause::Cancelled, Some(ExitCause::NodeOutOfMemory), feature::NODE_FAULTS),
-            (ExitCause::InputMissing(2), None, feature::POOL_VOLUMES),
-            (IMAGE_CREDENTIALS_EXPIRED, None, feature::RESTORE_AND_ACCESS),
+            (ExitCause::OutOfMemory, None, feature::replay::INITIAL),
+            (ExitCause::NodeOutOfMemory, None, feature::replay::NODE_FAULTS),
+            (ExitCause::Cancelled, Some(ExitCause::NodeOutOfMemory), feature::replay::NODE_FAULTS),
+            (ExitCause::InputMissing(2), None, feature::replay::POOL_VOLUMES),
+            (IMAGE_CREDENTIALS_EXPIRED, None, feature::replay::RESTORE_AND_ACCESS),
         ] {
             assert_eq!(report(exit(cause, actual_status)).required_feature_level(), level);
         }

@@ -163,7 +163,7 @@ impl State {
         let old_user = self.user(id)?;
         // From the feature level `USER_QUOTAS` on, disabling or re-enabling a user revokes their
         // certificates. Enabling a user who is already enabled revokes nothing.
-        let valid_from_wall_ms = if self.feature_level >= feature::USER_QUOTAS
+        let valid_from_wall_ms = if self.feature_level >= feature::replay::USER_QUOTAS
             && (is_disabled || old_user.is_disabled)
         {
             Some(next_certificate_cutoff_wall_ms(old_user, context.wall_ms))
@@ -227,7 +227,7 @@ impl State {
         self.principals[id] = new_user;
         context.emit_changed(Object::User(id));
         // Below this feature level, a user's jobs were not put on hold.
-        if self.feature_level >= feature::RESTORE_AND_ACCESS {
+        if self.feature_level >= feature::replay::RESTORE_AND_ACCESS {
             self.hold_unauthorized_jobs(context, id);
         }
         Ok(Reply::Done)
@@ -487,7 +487,7 @@ fn next_certificate_cutoff_wall_ms(user: &Principal, now_wall_ms: u64) -> u64 {
 /// Checks that a user name is valid at a feature level. The rules for names and logins are stricter
 /// below the level `NODE_FAULTS`.
 fn check_user_name(level: FeatureLevel, name: &str) -> Result<(), Rejection> {
-    if level < feature::NODE_FAULTS {
+    if level < feature::replay::NODE_FAULTS {
         return check_legacy_name("name", name);
     }
     if is_user_name(name) {
@@ -502,7 +502,7 @@ fn check_user_name(level: FeatureLevel, name: &str) -> Result<(), Rejection> {
 /// uid or a command-line option.
 fn check_unix_login(level: FeatureLevel, unix_login: Option<&str>) -> Result<(), Rejection> {
     let Some(login) = unix_login else { return Ok(()) };
-    if level < feature::NODE_FAULTS {
+    if level < feature::replay::NODE_FAULTS {
         return check_legacy_login(login);
     }
     let is_valid_first_byte = |byte: u8| byte.is_ascii_alphabetic() || byte == b'_';

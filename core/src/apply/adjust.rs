@@ -131,13 +131,13 @@ impl State {
         for &allocation in &running_allocations {
             self.move_time_limit_deadline(allocation, old_limit_ms, limit_ms);
         }
-        if self.feature_level >= feature::GUARANTEES {
+        if self.feature_level >= feature::replay::GUARANTEES {
             // An attempt that is preparing has received the old limit as well.
             for allocation in self.allocations_of(id) {
                 self.bump_gang_generations(context, allocation);
                 self.schedule_stop_for_reservations(allocation);
             }
-        } else if self.feature_level >= feature::NODE_FAULTS {
+        } else if self.feature_level >= feature::replay::NODE_FAULTS {
             for allocation in running_allocations {
                 self.bump_gang_generations(context, allocation);
             }

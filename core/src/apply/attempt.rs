@@ -98,7 +98,7 @@ impl State {
             // requeue then replaces the timeout as the cause of the stop.
             let overrides_timeout = cause == ExitCause::Requeued
                 && allocation.stop_cause == Some(ExitCause::TimedOut)
-                && self.feature_level >= feature::STEPS;
+                && self.feature_level >= feature::replay::STEPS;
             if overrides_timeout {
                 allocation.stop_cause = Some(cause);
                 self.bump_gang_generations(context, id);
@@ -119,7 +119,7 @@ impl State {
             {
                 // Since the feature level `POOL_VOLUMES`, nodes are notified when a stopping
                 // attempt is cancelled. They then spend less time saving its results.
-                let notifies_nodes_of_cancel = self.feature_level >= feature::POOL_VOLUMES;
+                let notifies_nodes_of_cancel = self.feature_level >= feature::replay::POOL_VOLUMES;
                 if notifies_nodes_of_cancel {
                     self.bump_gang_generations(context, id);
                 }
@@ -341,7 +341,7 @@ impl State {
         let has_exit =
             allocation.assignments.iter().any(|assignment| assignment.exit_cause.is_some());
         let counts_as_started =
-            may_have_started || has_exit && self.feature_level >= feature::NODE_FAULTS;
+            may_have_started || has_exit && self.feature_level >= feature::replay::NODE_FAULTS;
         let ending_attempt_count =
             if counts_as_started { reported_running_count.max(1) } else { reported_running_count };
         let final_cause = allocation.final_cause(self.feature_level);
@@ -432,8 +432,8 @@ impl State {
             let chain = allocation.chain.clone();
             let saving_ms = self.jobs.get(job).map_or(0, |job| job.compiled.saving_duration_ms());
             // When the node is expected to report the assignment as reaped.
-            let reap_expected_at_ms =
-                (self.feature_level >= feature::GUARANTEES).then(|| context.now_plus_ms(saving_ms));
+            let reap_expected_at_ms = (self.feature_level >= feature::replay::GUARANTEES)
+                .then(|| context.now_plus_ms(saving_ms));
             let leftover = Leftover {
                 amounts,
                 gpus,
@@ -542,7 +542,7 @@ impl State {
         new_state: AssignmentState,
     ) {
         let must_save_results = self.saves_results_before_end(&self.allocations[id]);
-        let attempt_needs_node = self.feature_level < feature::RESULTS
+        let attempt_needs_node = self.feature_level < feature::replay::RESULTS
             || !self.allocations[id].is_done_with_node(node, must_save_results);
         if attempt_needs_node {
             self.blame_node(context, id, node, ExitCause::NodeLost);

@@ -66,7 +66,7 @@ impl State {
         id: AllocationId,
         is_for_planned_stop: bool,
     ) {
-        if self.feature_level >= feature::SHARING {
+        if self.feature_level >= feature::replay::SHARING {
             self.allocations[id].checkpoint_at_ms = Some(context.now_ms);
         }
         // A stop keeps waiting until the checkpoint that it has requested arrives. A checkpoint
@@ -124,7 +124,7 @@ impl State {
         let checkpoints = self.jobs[job].checkpoints.get_or_insert_default();
         // The node, and the fallback (an earlier checkpoint, in case this one is unusable), are
         // recorded only from the feature level `RESULTS` on.
-        let has_results_level = self.feature_level >= feature::RESULTS;
+        let has_results_level = self.feature_level >= feature::replay::RESULTS;
         let node = has_results_level.then_some(node);
         let last_checkpoint = checkpoints.get(&task).filter(|_| has_results_level);
         let fallback =

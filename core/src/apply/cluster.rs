@@ -162,10 +162,10 @@ impl State {
             node.accepts_report_sequence_gap = true;
             self.bump_generation(context, id);
         }
-        if self.feature_level >= feature::RESTORE_AND_ACCESS {
+        if self.feature_level >= feature::replay::RESTORE_AND_ACCESS {
             self.skip_attempt_numbers(backup_age_ms);
         }
-        if self.feature_level >= feature::SURVIVING_CHECKPOINTS {
+        if self.feature_level >= feature::replay::SURVIVING_CHECKPOINTS {
             self.begin_survivor_search();
         }
         self.abandon_all_attempts(context);
@@ -238,16 +238,16 @@ impl State {
         }
         self.feature_level = *level;
         self.feature_level_version = version.as_str().into();
-        if old_level < feature::SHARING && feature::SHARING <= *level {
+        if old_level < feature::replay::SHARING && feature::replay::SHARING <= *level {
             self.begin_fair_share();
         }
-        if old_level < feature::USER_QUOTAS && feature::USER_QUOTAS <= *level {
+        if old_level < feature::replay::USER_QUOTAS && feature::replay::USER_QUOTAS <= *level {
             self.begin_user_quotas();
         }
-        if old_level < feature::BUDGETS && feature::BUDGETS <= *level {
+        if old_level < feature::replay::BUDGETS && feature::replay::BUDGETS <= *level {
             self.begin_metering(context);
         }
-        if old_level < feature::GUARANTEES && feature::GUARANTEES <= *level {
+        if old_level < feature::replay::GUARANTEES && feature::replay::GUARANTEES <= *level {
             self.pause_waiting_time_of_blocked_jobs();
         }
         let pool_ids: Vec<PoolId> = self.pools.iter().map(|(id, _)| id).collect();

@@ -132,7 +132,7 @@ impl State {
             smallest_node: None,
             setup: None,
             setup_id: SetupId::default(),
-            node_sizes: (self.feature_level >= feature::NODE_FAULTS).then(Vec::new),
+            node_sizes: (self.feature_level >= feature::replay::NODE_FAULTS).then(Vec::new),
         };
         Ok(emit_created(context, Object::Pool(self.pools.push(name, pool))))
     }

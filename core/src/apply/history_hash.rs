@@ -77,7 +77,7 @@ mod tests {
                 [left[0] == right[0], left[1] == right[1]]
             };
             assert_eq!(are_equal_at(feature::VERIFIED_RESULTS), [is_text_only; 2], "{right}");
-            assert_eq!(are_equal_at(feature::EXPIRED_REPAIRS), [false; 2], "{right}");
+            assert_eq!(are_equal_at(feature::replay::EXPIRED_REPAIRS), [false; 2], "{right}");
         }
     }
 }

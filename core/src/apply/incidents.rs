@@ -22,7 +22,7 @@ impl State {
         kind: IncidentKind,
         job: Option<JobId>,
     ) -> bool {
-        if self.feature_level < feature::AUTO_RESUME {
+        if self.feature_level < feature::replay::AUTO_RESUME {
             return false;
         }
         let Some(node) = self.nodes.get_mut(id) else { return false };
@@ -47,7 +47,7 @@ impl State {
     ) {
         let has_evidence =
             is_confirmed || diagnosis.shows_node_fault() || mutant!("any_culprit_blamed");
-        if self.feature_level >= feature::RESUME_RULES && !has_evidence {
+        if self.feature_level >= feature::replay::RESUME_RULES && !has_evidence {
             return;
         }
         let kind = match diagnosis.kind {

@@ -29,8 +29,10 @@ impl State {
         cause: ExitCause,
     ) -> Option<RelocationTiming> {
         // Below the feature level `REQUIRED_PATHS`, a missing path is always the job's fault.
-        let job =
-            self.jobs.get(job_id).filter(|_| self.feature_level >= feature::REQUIRED_PATHS)?;
+        let job = self
+            .jobs
+            .get(job_id)
+            .filter(|_| self.feature_level >= feature::replay::REQUIRED_PATHS)?;
         let path = job.compiled.required_paths.as_ref()?.missing_path(cause)?.to_string();
         let node = node_with_exit(self.allocations.get(allocation_id)?, cause)?;
         let login = self.principals.get(job.owner).and_then(|owner| owner.unix_login.clone());

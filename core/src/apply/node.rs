@@ -250,7 +250,7 @@ impl State {
         // node sends an update.
         if is_resized
             || self.pools[pool].node_sizes.is_none()
-            || self.feature_level < feature::SHARING
+            || self.feature_level < feature::replay::SHARING
         {
             self.recompute_pool_node_sizes(pool);
         }
@@ -264,7 +264,7 @@ impl State {
     /// Recomputes the distinct node sizes of a pool, and its smallest node. The machine shapes of a
     /// managed pool count too, so it has sizes even while it is empty.
     pub(super) fn recompute_pool_node_sizes(&mut self, pool: PoolId) {
-        let should_record_sizes = self.feature_level >= feature::NODE_FAULTS;
+        let should_record_sizes = self.feature_level >= feature::replay::NODE_FAULTS;
         let mut smallest_node = None;
         let mut sizes = Vec::new();
         for (_, node) in self.nodes.iter().filter(|(_, node)| node.pool == pool) {
@@ -358,7 +358,7 @@ impl State {
         self.require_burn_in_after_loss(context, id);
         // The remaining allocations are those of `tolerant` jobs.
         if !self.nodes[id].allocations.is_empty() {
-            if self.feature_level >= feature::RECOVERY {
+            if self.feature_level >= feature::replay::RECOVERY {
                 self.cancel_tolerant_isolation_timers(id);
             }
             let until_ms = context.now_plus_ms(limits::TOLERANT_ISOLATION_TIMEOUT_MS);
@@ -592,7 +592,7 @@ impl State {
         if self.nodes[id].state != NodeState::Lost {
             self.nodes[id].state = NodeState::Lost;
             context.events.push(Event::NodeStateChanged { node: id, state: NodeState::Lost });
-            if self.feature_level >= feature::RECOVERY {
+            if self.feature_level >= feature::replay::RECOVERY {
                 // Coordinators may have promised not to renew this lease, so the node could never
                 // return under it.
                 self.nodes[id].lease.0 += 1;

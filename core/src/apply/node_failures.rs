@@ -34,7 +34,7 @@ impl State {
         link: &ChainLink,
         cause: ExitCause,
     ) {
-        if self.feature_level >= feature::NODE_FAULTS {
+        if self.feature_level >= feature::replay::NODE_FAULTS {
             if cause.is_success() {
                 self.nodes[node].failure_streak_first_and_last_ms = None;
                 self.record_job_success(context, node, job, link);
@@ -163,7 +163,7 @@ impl State {
         is_affected: impl Fn(&State, &Allocation) -> bool,
     ) {
         let now_ms = context.now_ms;
-        if self.feature_level >= feature::FLEET_LEASES {
+        if self.feature_level >= feature::replay::FLEET_LEASES {
             self.nodes[id].last_loss_at_ms = Some(now_ms);
         }
         let mut lost_attempts = Vec::new();
@@ -183,7 +183,7 @@ impl State {
                 );
             }
         }
-        if self.feature_level < feature::NODE_FAULTS || lost_attempts.is_empty() {
+        if self.feature_level < feature::replay::NODE_FAULTS || lost_attempts.is_empty() {
             return;
         }
         for (job, link) in &lost_attempts {
@@ -215,7 +215,7 @@ impl State {
     pub(super) fn record_boot(&mut self, context: &mut Context, id: NodeId, inventory: &Inventory) {
         let node = &mut self.nodes[id];
         let old_inventory = &node.inventory;
-        if self.feature_level < feature::NODE_FAULTS
+        if self.feature_level < feature::replay::NODE_FAULTS
             || old_inventory.boot_id.is_same_boot(inventory.boot_id)
         {
             return;
@@ -274,7 +274,7 @@ impl State {
             }
             return;
         }
-        let is_below_node_faults_level = self.feature_level < feature::NODE_FAULTS;
+        let is_below_node_faults_level = self.feature_level < feature::replay::NODE_FAULTS;
         let blames_node = if is_below_node_faults_level {
             legacy_blames_node(cause)
         } else {
@@ -362,7 +362,8 @@ fn is_local_failure(cause: ExitCause) -> bool {
 /// new work, and reports its recovery. Attempts that failed just before that report are no reason
 /// to cordon it.
 fn is_cause_that_nodes_handle(feature_level: FeatureLevel, cause: ExitCause) -> bool {
-    feature_level >= feature::REQUIRED_PATHS && cause == ExitCause::PrepareFailed(PrepareStep::Disk)
+    feature_level >= feature::replay::REQUIRED_PATHS
+        && cause == ExitCause::PrepareFailed(PrepareStep::Disk)
 }
 
 /// Whether the cause could be the fault of either the node or the job, so that only a success

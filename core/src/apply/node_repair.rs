@@ -39,7 +39,7 @@ impl State {
     /// Whether the node has a burn-in test. After a health check is requested from such a node, the
     /// node gets no work until it has completed that check.
     pub(super) fn has_burn_in_test(&self, id: NodeId) -> bool {
-        self.feature_level >= feature::AUTO_RESUME
+        self.feature_level >= feature::replay::AUTO_RESUME
             && self.nodes[id].inventory.has_capability(capability::BURN_IN)
     }
 

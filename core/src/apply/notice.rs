@@ -23,7 +23,7 @@ const EXIT_REPORT_MARGIN_MS: u64 = 2_000;
 const ASSUMED_EVENT_DELAY_MS: u64 = 30_000;
 /// The feature level from which a managed machine with an `AtRisk` notice is not drained. Budgets
 /// were introduced at the same level.
-const KEEP_AT_RISK_MACHINES_LEVEL: FeatureLevel = feature::BUDGETS;
+const KEEP_AT_RISK_MACHINES_LEVEL: FeatureLevel = feature::replay::BUDGETS;
 
 impl State {
     /// Replaces a node's notice with the cloud's current announcement. `None` removes the notice.

@@ -26,7 +26,7 @@ impl Allocation {
         };
         // From the feature level `RESULTS` on, an interrupted attempt does not count as a success.
         if has_succeeded
-            && level >= feature::RESULTS
+            && level >= feature::replay::RESULTS
             && !mutant!("stopped_attempt_succeeds")
             && let Some(interruption) = self.interruption_cause()
         {

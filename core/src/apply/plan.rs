@@ -247,7 +247,7 @@ impl State {
         let repair = self.repairs.get(&task);
         // From the feature level `SHARING` on, any retry may start without its spares, and an
         // attempt records the outcome of the repair that preceded it.
-        let has_sharing_level = self.feature_level >= feature::SHARING;
+        let has_sharing_level = self.feature_level >= feature::replay::SHARING;
         let is_retry_with_optional_spares = has_sharing_level
             && job.tasks.get(task.index).is_some_and(|status| status.attempt.0 > 0);
         let is_later_attempt = repair.is_some() || is_retry_with_optional_spares;

@@ -45,7 +45,7 @@ impl State {
         id: AllocationId,
         scope: RecallScope,
     ) {
-        let may_recall_current_task = self.feature_level >= feature::NODE_FAULTS;
+        let may_recall_current_task = self.feature_level >= feature::replay::NODE_FAULTS;
         let allocation = &mut self.allocations[id];
         let startable_count = match scope {
             RecallScope::AllUnstarted
@@ -71,7 +71,7 @@ impl State {
         ids: impl IntoIterator<Item = AllocationId>,
         scope: RecallScope,
     ) {
-        if self.feature_level < feature::NODE_FAULTS || mutant!("never_recalled") {
+        if self.feature_level < feature::replay::NODE_FAULTS || mutant!("never_recalled") {
             return;
         }
         for id in ids {
@@ -122,7 +122,8 @@ impl State {
     pub(super) fn recall_tasks_over_quota(&mut self, context: &mut Context, scope: QuotaScope) {
         let Some(mut usage_table) = self.quota_table.empty_table_for(scope) else { return };
         // Quotas count unstarted tasks only from the feature level `REQUIRED_PATHS` on.
-        if self.feature_level < feature::REQUIRED_PATHS || mutant!("lowered_quota_ignored") {
+        if self.feature_level < feature::replay::REQUIRED_PATHS || mutant!("lowered_quota_ignored")
+        {
             return;
         }
         let allocations = self.allocations.iter().map(|(id, allocation)| {
@@ -176,7 +177,7 @@ impl State {
             .map_or(usize::MAX, |running_max| running_max as usize);
         // An attempt that is too late to recall, such as a stopping one, may be running even if its
         // start was not reported. From the feature level `REQUIRED_PATHS` on, it counts as started.
-        let counts_unreported_starts = self.feature_level >= feature::REQUIRED_PATHS;
+        let counts_unreported_starts = self.feature_level >= feature::replay::REQUIRED_PATHS;
         let has_started = |id: &AllocationId| {
             let allocation = &self.allocations[*id];
             allocation.started_task_count > 0
@@ -213,7 +214,7 @@ impl State {
     pub(super) fn start_chain_task_timer(&mut self, now_ms: u64, id: AllocationId) {
         let allocation = &self.allocations[id];
         let is_array = self.jobs[allocation.job].compiled.array.is_some();
-        if self.feature_level < feature::NODE_FAULTS
+        if self.feature_level < feature::replay::NODE_FAULTS
             || !is_array
             || !allocation.ends_tasks_one_by_one()
         {
@@ -284,7 +285,7 @@ impl State {
         let cancelled_ranges = self.allocations[id].cancelled_tasks.clone();
         // Below the feature level `NODE_FAULTS`, tasks must be returned one by one, as older
         // coordinators do, because all coordinators compare the resulting events.
-        let is_below_node_faults_level = self.feature_level < feature::NODE_FAULTS;
+        let is_below_node_faults_level = self.feature_level < feature::replay::NODE_FAULTS;
         let should_reuse_attempt =
             never_started && !is_below_node_faults_level || mutant!("lost_attempt_number_reused");
         for link in &unstarted_tasks.0 {

@@ -18,7 +18,7 @@ impl State {
     pub(super) fn stop_may_be_caused_by_node(&self, allocation: &Allocation, node: NodeId) -> bool {
         let is_active_on_node =
             |assignment: &Assignment| assignment.node == node && !assignment.is_over();
-        self.feature_level >= feature::RECOVERY
+        self.feature_level >= feature::replay::RECOVERY
             && allocation.assignments.len() > 1
             && allocation.stop_cause.is_some_and(may_be_peer_loss)
             && allocation.assignments.iter().any(is_active_on_node)
@@ -38,7 +38,8 @@ impl State {
         let allocation = &self.allocations[id];
         let job = allocation.job;
         let was_running = allocation.stop_cause.is_none();
-        if self.feature_level < feature::RECOVERY || self.jobs[job].compiled.shape.is_single_node()
+        if self.feature_level < feature::replay::RECOVERY
+            || self.jobs[job].compiled.shape.is_single_node()
         {
             return was_running;
         }
@@ -107,7 +108,7 @@ impl State {
         };
         let Some(allocation) = self.allocations.get(id).filter(needs_repair) else { return };
         let job = &self.jobs[allocation.job];
-        if self.feature_level < feature::RECOVERY
+        if self.feature_level < feature::replay::RECOVERY
             || allocation.assignments.len() + allocation.spares().len() < 2
             || self.repairs.len() >= REPAIRS_MAX
             || mutant!("survivors_not_kept")
@@ -174,7 +175,9 @@ impl State {
         let Some(mut repair) = self.repairs.get(&task).cloned() else { return };
         self.end_repairs(task.job, TaskRange::one(task.index));
         // After a pause of the leader, the repair's last timer may be due but not yet fired.
-        if repair.expires_at_ms() <= now_ms && self.feature_level >= feature::EXPIRED_REPAIRS {
+        if repair.expires_at_ms() <= now_ms
+            && self.feature_level >= feature::replay::EXPIRED_REPAIRS
+        {
             return;
         }
         let skipped_wait_ms = repair.earliest_start_at_ms.saturating_sub(now_ms);

@@ -195,7 +195,7 @@ impl State {
     /// while it was being recalled stays in the allocation.
     fn record_started_tasks(&mut self, id: AllocationId, started_count: u32) {
         // The feature level `NODE_FAULTS` introduced the recall of unstarted tasks.
-        let supports_recall = self.feature_level >= feature::NODE_FAULTS;
+        let supports_recall = self.feature_level >= feature::replay::NODE_FAULTS;
         let allocation = &mut self.allocations[id];
         allocation.started_task_count = allocation.started_task_count.max(started_count);
         if supports_recall {
@@ -213,7 +213,7 @@ impl State {
         // Record the start even if the job has no time limit, since a limit that is set later also
         // counts from the start. The field exists only from the feature level `NODE_FAULTS` on.
         allocation.task_started_at_ms =
-            (self.feature_level >= feature::NODE_FAULTS).then_some(now_ms);
+            (self.feature_level >= feature::replay::NODE_FAULTS).then_some(now_ms);
         let limit_ms = self.jobs[allocation.job].compiled.time_limit_ms;
         let old_deadline_at_ms = allocation.deadline_at_ms;
         allocation.deadline_at_ms = limit_ms.map(|limit_ms| now_ms.saturating_add(limit_ms));
@@ -411,7 +411,7 @@ impl State {
         // The stop ends the first of the recalled tasks, but only if that is the chain's current
         // task. From the feature level `NODE_FAULTS` on, the task must also be startable. Otherwise
         // it was already being recalled, and would not have started even without the stop.
-        let is_below_node_faults_level = self.feature_level < feature::NODE_FAULTS;
+        let is_below_node_faults_level = self.feature_level < feature::replay::NODE_FAULTS;
         let stop_cause = stop_cause.filter(|_| {
             new_len == allocation.ended_task_count
                 && (is_below_node_faults_level || new_len < allocation.startable_task_count)
@@ -438,7 +438,7 @@ impl State {
         let has_chain_ended = self.advance_or_end_chain(context, id);
         // Below the feature level `TASK_DEADLINES`, the time limit restarts here, even if that
         // replaces the deadline by which the task must be prepared.
-        if !has_chain_ended && self.feature_level < feature::TASK_DEADLINES {
+        if !has_chain_ended && self.feature_level < feature::replay::TASK_DEADLINES {
             self.restart_time_limit(context.now_ms, id);
         }
     }

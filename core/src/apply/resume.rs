@@ -62,7 +62,7 @@ impl State {
             .checkpoint_step_of(task, attempt)
             .filter(|step| *step > 0 || runtime_ms >= PROGRESS_RUNTIME_MS_MIN);
         let mut failed = UndiagnosedAttempt { attempt, allocation, checkpoint_step, saves: None };
-        if self.feature_level >= feature::RESUME_RULES {
+        if self.feature_level >= feature::replay::RESUME_RULES {
             failed.saves = self.saves_of(task, attempt, allocation);
             self.extend_failure_streak(task, allocation, runtime_ms);
         }
@@ -87,7 +87,7 @@ impl State {
         failed: UndiagnosedAttempt,
         diagnosis: Diagnosis,
     ) -> ResumeDecision {
-        let has_rules = self.feature_level >= feature::RESUME_RULES;
+        let has_rules = self.feature_level >= feature::replay::RESUME_RULES;
         let UndiagnosedAttempt { attempt, checkpoint_step, saves, .. } = failed;
         self.update_resume_record(task, |record| {
             if has_rules {
@@ -211,7 +211,7 @@ impl State {
         let record = self.jobs[task.job].resume_record(task.index);
         let streak = record.and_then(|record| record.streak.as_ref());
         let mut leaving_nodes = streak.map(|it| it.leaving_nodes.clone()).unwrap_or_default();
-        if self.feature_level < feature::RESUME_RULES {
+        if self.feature_level < feature::replay::RESUME_RULES {
             let culprit = diagnosis.culprit.as_ref().map(|culprit| culprit.node);
             let incidents_to_replace = if has_spare { 1 } else { 2 };
             leaving_nodes.extend(culprit.filter(|it| incident_count(*it) >= incidents_to_replace));
@@ -316,7 +316,7 @@ impl State {
     ) {
         let Some(records) = &mut self.jobs[job].resumes else { return };
         let may_await_diagnosis = state == TaskState::Backoff
-            || state == TaskState::Blocked && self.feature_level >= feature::HELD_DIAGNOSES;
+            || state == TaskState::Blocked && self.feature_level >= feature::replay::HELD_DIAGNOSES;
         if may_await_diagnosis {
             return;
         }

@@ -169,7 +169,7 @@ impl State {
     fn notify_spare(&mut self, context: &mut Context, job_id: JobId, node: NodeId) {
         let compiled = &self.jobs[job_id].compiled;
         let prefetches = compiled.has_data_to_prefetch() || compiled.has_managed_checkpoints();
-        if prefetches && self.feature_level >= feature::MANAGED_STORAGE {
+        if prefetches && self.feature_level >= feature::replay::MANAGED_STORAGE {
             self.bump_generation(context, node);
         }
     }

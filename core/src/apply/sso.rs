@@ -19,7 +19,7 @@ use crate::{detail, feature};
 use yard_common::id::{FeatureLevel, PrincipalId};
 
 /// The feature level that introduced links by subject, along with unrelated features.
-const LINKS_BY_SUBJECT_LEVEL: FeatureLevel = feature::BUDGETS;
+const LINKS_BY_SUBJECT_LEVEL: FeatureLevel = feature::replay::BUDGETS;
 
 impl State {
     /// The issuer of the connected portal's identity provider, without a trailing slash.

@@ -42,7 +42,7 @@ impl State {
         let kill_at_ms = context.now_plus_ms(within_ms);
         let old_kill_at_ms = old_times.and_then(|times| times.kill_at_ms);
         let is_sooner = old_kill_at_ms.is_none_or(|old_kill_at_ms| kill_at_ms < old_kill_at_ms);
-        if self.feature_level < feature::RECOVERY || !is_sooner {
+        if self.feature_level < feature::replay::RECOVERY || !is_sooner {
             return;
         }
         let compiled = &self.jobs[self.allocations[id].job].compiled;
@@ -121,7 +121,7 @@ impl State {
     /// `begin_stop_within` imposes. Nodes never postpone a kill, so the recorded time only moves
     /// earlier.
     pub(super) fn record_kill_deadline(&mut self, id: AllocationId) {
-        if self.feature_level < feature::GUARANTEES {
+        if self.feature_level < feature::replay::GUARANTEES {
             return;
         }
         let allocation = &self.allocations[id];

@@ -192,7 +192,7 @@ impl State {
         context.mark_job_for_update(id);
         context.emit_changed(Object::Job(id));
         self.register_blockers(context, id);
-        if self.feature_level >= feature::RESTORE_AND_ACCESS {
+        if self.feature_level >= feature::replay::RESTORE_AND_ACCESS {
             // The replacement has cleared the job's `hold_reason`, so set it again if the job's
             // owner has lost access.
             self.hold_if_unauthorized(context, id);
@@ -430,7 +430,7 @@ impl State {
                     return Err(Rejection::invalid("after.each", problem));
                 }
                 // Below this feature level, dependents of all kinds counted toward the limit.
-                let array_count = if self.feature_level >= feature::PERSONAL_SECRETS {
+                let array_count = if self.feature_level >= feature::replay::PERSONAL_SECRETS {
                     let arrays = self.per_index_dependents_of(dependency_id);
                     arrays.filter(|dependent| *dependent != id).count() as u64
                 } else {

@@ -67,7 +67,7 @@ impl State {
         let shift_ms =
             wall_elapsed_ms - elapsed_ms(self.clock.cluster_ms, previous_stamp.cluster_ms);
         // The feature level `NODE_FAULTS` also introduced this realignment.
-        if self.feature_level < feature::NODE_FAULTS
+        if self.feature_level < feature::replay::NODE_FAULTS
             || shift_ms.unsigned_abs() < u128::from(CLOCK_SHIFT_MIN_MS)
             || mutant!("wall_clock_jump_ignored")
         {
@@ -114,7 +114,7 @@ impl State {
     /// Unblocks a job whose `not_before` time has come.
     fn on_not_before_timer(&mut self, context: &mut Context, id: JobId) {
         let Some(job) = self.jobs.get_mut(id) else { return };
-        if self.feature_level >= feature::NODE_FAULTS {
+        if self.feature_level >= feature::replay::NODE_FAULTS {
             // The wall clock may have fallen behind in steps below `CLOCK_SHIFT_MIN_MS`. Then the
             // time has not come yet, so set the timer again.
             let earliest_start_at_ms = context.wall_to_cluster_ms(job.compiled.not_before_wall_ms);
@@ -143,7 +143,7 @@ impl State {
         }
         let is_task_running = allocation.started_task_count > allocation.ended_task_count;
         let is_between_chained_tasks = !is_task_running && allocation.ended_task_count > 0;
-        if is_between_chained_tasks && self.feature_level >= feature::CAPABILITIES {
+        if is_between_chained_tasks && self.feature_level >= feature::replay::CAPABILITIES {
             // Ignore the previous task's deadline: the next task's start has not been reported yet.
             // Below the feature level `CAPABILITIES`, that deadline also stops the next task.
             return;

@@ -51,7 +51,7 @@ impl State {
             + trial_bytes
             + submission.compiled.submitted_secret_bytes()
             + dependencies.map(Job::memory_bytes).sum::<u64>();
-        (self.feature_level >= feature::USER_QUOTAS).then_some(bytes)
+        (self.feature_level >= feature::replay::USER_QUOTAS).then_some(bytes)
     }
 
     /// Checks the quotas for a new job. A coordinator also calls this before it proposes the job,
@@ -82,7 +82,7 @@ impl State {
         quota_subjects: &QuotaSubjects,
         requested_usage: &QuotaUsage,
     ) -> Result<(), Rejection> {
-        if self.feature_level < feature::USER_QUOTAS {
+        if self.feature_level < feature::replay::USER_QUOTAS {
             let excess = self
                 .quota_table
                 .first_excess(quota_subjects, requested_usage)
@@ -146,7 +146,8 @@ impl State {
     /// A finished job is a candidate unless an unfinished job depends on it. Does nothing for an
     /// unfinished job, or below the feature level `USER_QUOTAS`, which introduced this limit.
     pub(super) fn update_job_evictability(&mut self, id: JobId) {
-        let Some(job) = self.jobs.get(id).filter(|_| self.feature_level >= feature::USER_QUOTAS)
+        let Some(job) =
+            self.jobs.get(id).filter(|_| self.feature_level >= feature::replay::USER_QUOTAS)
         else {
             return;
         };
@@ -163,7 +164,7 @@ impl State {
     /// Evicts finished jobs that are too old or exceed the limits; the history database keeps them.
     /// A job is not evicted while an unfinished job depends on it.
     pub(super) fn evict_finished_jobs(&mut self, context: &mut Context) {
-        let surplus_count = if self.feature_level < feature::USER_QUOTAS {
+        let surplus_count = if self.feature_level < feature::replay::USER_QUOTAS {
             self.finished_jobs.len().saturating_sub(FINISHED_JOBS_MAX)
         } else {
             // From the feature level `USER_QUOTAS` on, `FINISHED_JOBS_MAX` does not apply. The last

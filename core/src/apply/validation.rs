@@ -64,7 +64,7 @@ pub(super) fn check_max_bytes(field: &str, text: &[u8], bytes_max: usize) -> Res
 /// `NODE_FAULTS` on: that level introduced them, among its other changes. The rejection does not
 /// quote an invalid name, which may contain anything.
 pub(super) fn check_name(level: FeatureLevel, field: &str, name: &str) -> Result<(), Rejection> {
-    if level < feature::NODE_FAULTS {
+    if level < feature::replay::NODE_FAULTS {
         return check_legacy_name(field, name);
     }
     if is_name(name) {

@@ -23,7 +23,7 @@ impl State {
     ) {
         // Older coordinators leave the jobs unchanged, and all coordinators must compute the same
         // state.
-        if self.feature_level < feature::RESTORE_AND_ACCESS {
+        if self.feature_level < feature::replay::RESTORE_AND_ACCESS {
             return;
         }
         let volume_record = &self.volumes[volume_id];

@@ -100,15 +100,15 @@ impl CheckpointEvent {
     pub(crate) fn required_level(&self) -> FeatureLevel {
         match self {
             Self::Part(_, PartEvent::ReplicatedEarly(_)) | Self::RestoreAdvanced { .. } => {
-                feature::LARGE_CHECKPOINTS
+                feature::replay::LARGE_CHECKPOINTS
             }
             Self::Part(..) | Self::RanksExited { .. } | Self::SourceChosen { .. } => {
-                feature::MANAGED_STORAGE
+                feature::replay::MANAGED_STORAGE
             }
             Self::SaveSettled { .. }
             | Self::SnapshotCaptured(..)
             | Self::LateFiles { .. }
-            | Self::StepsKept { .. } => feature::SNAPSHOTS,
+            | Self::StepsKept { .. } => feature::replay::SNAPSHOTS,
         }
     }
 }

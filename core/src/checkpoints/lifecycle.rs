@@ -225,7 +225,7 @@ impl TaskCheckpoints {
                 checkpoint.is_safe = true;
                 let report = checkpoint.report.as_ref();
                 checkpoint.copy_duration_ms = report
-                    .filter(|_| state.feature_level >= feature::LARGE_CHECKPOINTS)
+                    .filter(|_| state.feature_level >= feature::replay::LARGE_CHECKPOINTS)
                     .map(|report| state.clock.wall_ms.saturating_sub(report.wall_ms));
                 self.lost_step = None;
             }

@@ -69,7 +69,7 @@ pub struct CheckpointCatalog {
     /// An index of `tasks` by node, with one entry for each node in [`TaskCheckpoints::nodes`].
     #[n(1)]
     pub by_node: OrderedMap<(NodeId, TaskId), ()>,
-    /// `None` unless the cluster was restored at `feature::SURVIVING_CHECKPOINTS` or above.
+    /// `None` unless the cluster was restored at `feature::replay::SURVIVING_CHECKPOINTS` or above.
     #[n(2)]
     pub survivor_search: Option<SurvivorSearch>,
 }

@@ -45,7 +45,7 @@ pub(super) fn choose_targets(
     let is_urgent = |part: &Part| {
         !is_complete
             && context.is_chunked
-            && state.feature_level >= feature::LARGE_CHECKPOINTS
+            && state.feature_level >= feature::replay::LARGE_CHECKPOINTS
             && state.nodes.get(part.origin).is_some_and(|origin| origin.notice.is_some())
     };
     let mut unassigned_positions = Vec::new();
@@ -129,7 +129,7 @@ fn choose_target(
             let candidate = &state.nodes[*id];
             let is_same_zone = zone_of(state, candidate) == zone_of(state, source);
             let is_same_rack = label_of(candidate, "rack") == label_of(source, "rack");
-            if state.feature_level < feature::LARGE_CHECKPOINTS {
+            if state.feature_level < feature::replay::LARGE_CHECKPOINTS {
                 return (false, 0, is_same_zone, is_same_rack);
             }
             let part_bytes = part.archive.as_ref().map_or(0, super::Archive::total_bytes);

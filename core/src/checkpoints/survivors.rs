@@ -90,7 +90,7 @@ pub enum UnusableReason {
     MissingParts,
     /// It has only files that the job has not reported, such as a final model.
     NotReported,
-    /// The cluster was restored below `feature::SURVIVING_CHECKPOINTS`.
+    /// The cluster was restored below `feature::replay::SURVIVING_CHECKPOINTS`.
     FeatureLevel,
     /// The catalog has listed a newer checkpoint.
     NotNewest,

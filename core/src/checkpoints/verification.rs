@@ -40,7 +40,7 @@ impl State {
     /// Whether the cluster checks that a job's attempts load their managed checkpoints. It does for
     /// unmodified programs, which cannot tell it.
     pub(crate) fn verifies_resumes(&self, job: JobId) -> bool {
-        self.feature_level >= feature::SNAPSHOTS
+        self.feature_level >= feature::replay::SNAPSHOTS
             && self.jobs.get(job).is_some_and(|job| job.compiled.resumes_unmodified_program())
     }
 }

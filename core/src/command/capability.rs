@@ -167,7 +167,7 @@ mod tests {
 
     #[test]
     fn reported_capabilities_must_be_sorted_and_within_limits() {
-        let level = feature::EXPIRED_REPAIRS;
+        let level = feature::replay::EXPIRED_REPAIRS;
         assert_eq!(
             check_capabilities(&[capability_named("image"), capability_named(SAVE)], level),
             Ok(())

@@ -129,7 +129,7 @@ mod tests {
         let reported =
             [unavailable("b", &long_text), available("a"), available("a"), available(&long_text)];
         let fitted = fit_capabilities(reported.into(), "", 64);
-        assert_eq!(check_capabilities(&fitted, feature::CAPABILITIES), Ok(()));
+        assert_eq!(check_capabilities(&fitted, feature::replay::CAPABILITIES), Ok(()));
         assert_eq!(*fitted, [available("a"), unavailable("b", &long_text[..252])]);
     }
 
@@ -137,7 +137,7 @@ mod tests {
     fn a_long_list_continues_in_further_capabilities() {
         let addresses: Vec<String> = (0..100).map(|host| format!("fd00:1:2:3::{host}")).collect();
         let mut capabilities = list_capabilities(EXTRA_ADDRESSES, addresses.iter().cloned());
-        assert_eq!(check_capabilities(&capabilities, feature::CAPABILITIES), Ok(()));
+        assert_eq!(check_capabilities(&capabilities, feature::replay::CAPABILITIES), Ok(()));
         capabilities.push(subnet(1, 0, None));
         assert_eq!(list_entries(&capabilities, EXTRA_ADDRESSES).collect::<Vec<_>>(), addresses);
     }

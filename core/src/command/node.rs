@@ -369,9 +369,9 @@ impl Condition {
         if self.kind >= ConditionKind::ControlStream {
             feature::VERIFIED_RESULTS
         } else if self.kind >= ConditionKind::LinkDown {
-            feature::AUTO_RESUME
+            feature::replay::AUTO_RESUME
         } else {
-            feature::INITIAL
+            feature::replay::INITIAL
         }
     }
 }

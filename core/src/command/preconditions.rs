@@ -78,7 +78,11 @@ const BY_OPERATOR: Preconditions =
 
 impl Preconditions {
     const fn issued_by(required_actor: RequiredActor) -> Preconditions {
-        Preconditions { required_actor, required_level: feature::INITIAL, is_new_work: false }
+        Preconditions {
+            required_actor,
+            required_level: feature::replay::INITIAL,
+            is_new_work: false,
+        }
     }
 
     const fn with_required_level(self, level: FeatureLevel) -> Preconditions {
@@ -103,40 +107,42 @@ pub fn preconditions(command: &Command) -> Preconditions {
         Command::Sharing(command) => sharing_preconditions(command),
         Command::Watchdog(command) => BY_LEADER.with_required_level(command.required_level()),
         Command::Plan(plan) if needs_guarantees_level(plan) => {
-            BY_LEADER.marked_as_new_work().with_required_level(feature::GUARANTEES)
+            BY_LEADER.marked_as_new_work().with_required_level(feature::replay::GUARANTEES)
         }
         Command::Plan(plan) if plan.policy_decisions.is_some() => {
-            BY_LEADER.marked_as_new_work().with_required_level(feature::SHARING)
+            BY_LEADER.marked_as_new_work().with_required_level(feature::replay::SHARING)
         }
         Command::Plan(plan) if plan.node_additions.is_some() => {
-            BY_LEADER.marked_as_new_work().with_required_level(feature::RECOVERY)
+            BY_LEADER.marked_as_new_work().with_required_level(feature::replay::RECOVERY)
         }
         Command::Plan(_) => BY_LEADER.marked_as_new_work(),
         Command::Report(report) => {
             let levels = report.reports.iter().map(Report::required_feature_level);
             Preconditions::issued_by(RequiredActor::Agent(report.node))
-                .with_required_level(levels.max().unwrap_or(feature::INITIAL))
+                .with_required_level(levels.max().unwrap_or(feature::replay::INITIAL))
         }
         Command::Cluster(command) => cluster_preconditions(command),
         Command::Access(command) => access_preconditions(command),
         Command::Config(command) => config_preconditions(command),
         Command::Node(command) => node_preconditions(command),
         Command::Job(command) => job_preconditions(command),
-        Command::Portal(PortalCommand::SetSso(..)) => BY_ADMIN.with_required_level(feature::PORTAL),
+        Command::Portal(PortalCommand::SetSso(..)) => {
+            BY_ADMIN.with_required_level(feature::replay::PORTAL)
+        }
         Command::Portal(PortalCommand::LinkSubject(..)) => {
-            BY_ADMIN.with_required_level(feature::BUDGETS)
+            BY_ADMIN.with_required_level(feature::replay::BUDGETS)
         }
         Command::Portal(PortalCommand::SignIn(sign_in)) if sign_in.link_token.is_some() => {
             Preconditions::issued_by(RequiredActor::Service(ServiceKind::Portal))
-                .with_required_level(feature::BUDGETS)
+                .with_required_level(feature::replay::BUDGETS)
         }
         Command::Portal(_) => Preconditions::issued_by(RequiredActor::Service(ServiceKind::Portal))
-            .with_required_level(feature::PORTAL),
+            .with_required_level(feature::replay::PORTAL),
         Command::Provision(ProvisionCommand::AddService { kind: ServiceKind::Portal, .. }) => {
-            BY_ADMIN.marked_as_new_work().with_required_level(feature::PORTAL)
+            BY_ADMIN.marked_as_new_work().with_required_level(feature::replay::PORTAL)
         }
         Command::Provision(command) if needs_budgets_level(command) => {
-            provision_preconditions(command).with_required_level(feature::BUDGETS)
+            provision_preconditions(command).with_required_level(feature::replay::BUDGETS)
         }
         Command::Provision(
             command @ ProvisionCommand::ConfigurePool { new_pool_config, settings, .. },
@@ -144,10 +150,10 @@ pub fn preconditions(command: &Command) -> Preconditions {
             || settings.shapes.iter().any(|shape| shape.fallback_price_micros.is_some())
             || new_pool_config.as_ref().is_some_and(|pool| pool.networks.is_some()) =>
         {
-            provision_preconditions(command).with_required_level(feature::PORTAL)
+            provision_preconditions(command).with_required_level(feature::replay::PORTAL)
         }
         Command::Provision(command) => {
-            provision_preconditions(command).with_required_level(feature::PROVISIONING)
+            provision_preconditions(command).with_required_level(feature::replay::PROVISIONING)
         }
     }
 }
@@ -163,23 +169,23 @@ fn needs_guarantees_level(plan: &Plan) -> bool {
 fn sharing_preconditions(command: &SharingCommand) -> Preconditions {
     match command {
         SharingCommand::MarkIdle(..) | SharingCommand::StopIdle(_) => {
-            BY_LEADER.with_required_level(feature::SHARING)
+            BY_LEADER.with_required_level(feature::replay::SHARING)
         }
         // The leader may issue this too, since it enables the recommended rules in a new cluster.
         SharingCommand::EnableRecommendedRules => {
             Preconditions::issued_by(RequiredActor::LeaderOrOperator)
-                .with_required_level(feature::GUARANTEES)
+                .with_required_level(feature::replay::GUARANTEES)
         }
         SharingCommand::Reserve(request) if request.later_starts_wall_ms.is_some() => {
-            BY_OPERATOR.with_required_level(feature::GUARANTEES)
+            BY_OPERATOR.with_required_level(feature::replay::GUARANTEES)
         }
         SharingCommand::SetModelGuarantee { .. } | SharingCommand::SetModelQuota { .. } => {
-            BY_OPERATOR.with_required_level(feature::GUARANTEES)
+            BY_OPERATOR.with_required_level(feature::replay::GUARANTEES)
         }
         SharingCommand::Configure(_)
         | SharingCommand::SetEntitlement(..)
         | SharingCommand::Reserve(_)
-        | SharingCommand::Unreserve(_) => BY_OPERATOR.with_required_level(feature::SHARING),
+        | SharingCommand::Unreserve(_) => BY_OPERATOR.with_required_level(feature::replay::SHARING),
     }
 }
 
@@ -242,9 +248,11 @@ fn cluster_preconditions(command: &ClusterCommand) -> Preconditions {
         | ClusterCommand::Restored { .. }
         | ClusterCommand::SetVoters { .. }
         | ClusterCommand::CoordinatorLeft(_) => BY_LEADER,
-        ClusterCommand::RotateArbiters { .. } => BY_LEADER.with_required_level(feature::RECOVERY),
+        ClusterCommand::RotateArbiters { .. } => {
+            BY_LEADER.with_required_level(feature::replay::RECOVERY)
+        }
         ClusterCommand::AdoptCheckpoint(_) | ClusterCommand::FinishSurvivorSearch => {
-            BY_LEADER.with_required_level(feature::SURVIVING_CHECKPOINTS)
+            BY_LEADER.with_required_level(feature::replay::SURVIVING_CHECKPOINTS)
         }
         ClusterCommand::PromoteToVoter(_) | ClusterCommand::RemoveCoordinator(_) => BY_ADMIN,
     }
@@ -256,13 +264,13 @@ fn access_preconditions(command: &AccessCommand) -> Preconditions {
         AccessCommand::SetUser { .. }
         | AccessCommand::DisableUser { .. }
         | AccessCommand::RevokeCertificate { .. } => BY_ADMIN,
-        AccessCommand::RevokeUser(_) => BY_ADMIN.with_required_level(feature::USER_QUOTAS),
+        AccessCommand::RevokeUser(_) => BY_ADMIN.with_required_level(feature::replay::USER_QUOTAS),
         AccessCommand::AddToken { scope: TokenScope::Session { user, .. }, .. } => {
             Preconditions::issued_by(RequiredActor::UserOrPortal(*user))
-                .with_required_level(feature::PORTAL)
+                .with_required_level(feature::replay::PORTAL)
         }
         AccessCommand::AddToken { scope: TokenScope::SsoLink { .. }, .. } => {
-            BY_ADMIN.marked_as_new_work().with_required_level(feature::BUDGETS)
+            BY_ADMIN.marked_as_new_work().with_required_level(feature::replay::BUDGETS)
         }
         AccessCommand::AddToken { scope, .. } => {
             Preconditions::issued_by(RequiredActor::for_token_scope(*scope)).marked_as_new_work()
@@ -281,14 +289,16 @@ fn access_preconditions(command: &AccessCommand) -> Preconditions {
             Preconditions::issued_by(RequiredActor::WorkspaceRole(Role::Admin, *workspace))
         }
         AccessCommand::PutRegistryLogin { .. } => {
-            BY_OPERATOR.marked_as_new_work().with_required_level(feature::IMAGES)
+            BY_OPERATOR.marked_as_new_work().with_required_level(feature::replay::IMAGES)
         }
-        AccessCommand::DropRegistryLogin(_) => BY_OPERATOR.with_required_level(feature::IMAGES),
+        AccessCommand::DropRegistryLogin(_) => {
+            BY_OPERATOR.with_required_level(feature::replay::IMAGES)
+        }
         AccessCommand::PutPersonalSecret { .. } => Preconditions::issued_by(RequiredActor::AnyUser)
             .marked_as_new_work()
-            .with_required_level(feature::PERSONAL_SECRETS),
+            .with_required_level(feature::replay::PERSONAL_SECRETS),
         AccessCommand::DropPersonalSecret(_) => Preconditions::issued_by(RequiredActor::AnyUser)
-            .with_required_level(feature::PERSONAL_SECRETS),
+            .with_required_level(feature::replay::PERSONAL_SECRETS),
     }
 }
 
@@ -334,7 +344,7 @@ fn config_preconditions(command: &ConfigCommand) -> Preconditions {
             BY_OPERATOR.with_required_level(required_level_of_queue(config))
         }
         ConfigCommand::SetQuota(_, Some(quota)) if quota.job_bytes.is_some() => {
-            BY_OPERATOR.with_required_level(feature::USER_QUOTAS)
+            BY_OPERATOR.with_required_level(feature::replay::USER_QUOTAS)
         }
         ConfigCommand::SetQuota(..)
         | ConfigCommand::RemovePool(_)
@@ -346,15 +356,15 @@ fn config_preconditions(command: &ConfigCommand) -> Preconditions {
 /// The feature level that introduced the newest field that a queue's configuration sets.
 fn required_level_of_queue(config: &QueueConfig) -> FeatureLevel {
     if config.rules.is_some() {
-        feature::GUARANTEES
+        feature::replay::GUARANTEES
     } else if config.policy().auto_resumes() {
-        feature::AUTO_RESUME
+        feature::replay::AUTO_RESUME
     } else if config.policy.is_some() {
-        feature::SHARING
+        feature::replay::SHARING
     } else if config.capacity_order.is_some() {
-        feature::PROVISIONING
+        feature::replay::PROVISIONING
     } else {
-        feature::INITIAL
+        feature::replay::INITIAL
     }
 }
 
@@ -362,35 +372,37 @@ fn required_level_of_queue(config: &QueueConfig) -> FeatureLevel {
 /// definition.
 fn required_level_of_volume(definition: &str) -> FeatureLevel {
     match Volume::read(definition) {
-        Ok(volume) if volume.has_tuning_options() => feature::RESTORE_AND_ACCESS,
-        Ok(volume) if volume.public || volume.kind == VolumeKind::Node => feature::FILE_SERVERS,
+        Ok(volume) if volume.has_tuning_options() => feature::replay::RESTORE_AND_ACCESS,
+        Ok(volume) if volume.public || volume.kind == VolumeKind::Node => {
+            feature::replay::FILE_SERVERS
+        }
         // `POOL_VOLUMES` is level 6.
-        Ok(volume) if !volume.is_supported_before_level_6() => feature::POOL_VOLUMES,
-        Ok(_) | Err(_) => feature::INITIAL,
+        Ok(volume) if !volume.is_supported_before_level_6() => feature::replay::POOL_VOLUMES,
+        Ok(_) | Err(_) => feature::replay::INITIAL,
     }
 }
 
 /// The feature level that introduced the newest field that a pool's configuration sets.
 fn required_level_of_pool(config: &PoolConfig) -> FeatureLevel {
     if config.networks.is_some() {
-        return feature::PORTAL;
+        return feature::replay::PORTAL;
     }
     if config.image.is_some() || config.preload_images.is_some() {
-        return feature::IMAGES;
+        return feature::replay::IMAGES;
     }
     if config.fence_ms.is_some() || config.isolation.is_some() {
-        return feature::RECOVERY;
+        return feature::replay::RECOVERY;
     }
     // An empty list needs no level: below the level that introduced a list, it is empty already.
     let has_required_mounts =
         config.required_mounts.as_ref().is_some_and(|paths| !paths.is_empty());
     let has_volumes = config.volumes.as_ref().is_some_and(|volumes| !volumes.is_empty());
     if has_volumes {
-        feature::POOL_VOLUMES
+        feature::replay::POOL_VOLUMES
     } else if has_required_mounts {
-        feature::REQUIRED_PATHS
+        feature::replay::REQUIRED_PATHS
     } else {
-        feature::INITIAL
+        feature::replay::INITIAL
     }
 }
 
@@ -408,21 +420,23 @@ fn node_preconditions(command: &NodeCommand) -> Preconditions {
         }
         NodeCommand::ShuttingDown { node, .. } => {
             Preconditions::issued_by(RequiredActor::AgentOrOperator(*node))
-                .with_required_level(feature::NODE_FAULTS)
+                .with_required_level(feature::replay::NODE_FAULTS)
         }
         NodeCommand::SetNotice { node, .. } => {
             Preconditions::issued_by(RequiredActor::AgentOrOperator(*node))
-                .with_required_level(feature::RECOVERY)
+                .with_required_level(feature::replay::RECOVERY)
         }
         NodeCommand::ReportCheckpointEvent { node, event } => {
             Preconditions::issued_by(RequiredActor::Agent(*node))
                 .with_required_level(event.required_level())
         }
         NodeCommand::PinImage { node, .. } => Preconditions::issued_by(RequiredActor::Agent(*node))
-            .with_required_level(feature::IMAGES),
-        NodeCommand::ForgetHistory { .. } => BY_OPERATOR.with_required_level(feature::AUTO_RESUME),
+            .with_required_level(feature::replay::IMAGES),
+        NodeCommand::ForgetHistory { .. } => {
+            BY_OPERATOR.with_required_level(feature::replay::AUTO_RESUME)
+        }
         NodeCommand::KillStoppingAttempts(_) => {
-            BY_OPERATOR.with_required_level(feature::GUARANTEES)
+            BY_OPERATOR.with_required_level(feature::replay::GUARANTEES)
         }
         NodeCommand::SetStreamFault { .. } => {
             BY_LEADER.with_required_level(feature::VERIFIED_RESULTS)
@@ -443,16 +457,16 @@ fn node_preconditions(command: &NodeCommand) -> Preconditions {
 
 fn required_level_of_inventory(inventory: &Inventory) -> FeatureLevel {
     let condition_levels = inventory.conditions.iter().map(super::Condition::required_level);
-    if let Some(level) = condition_levels.max().filter(|level| *level > feature::INITIAL) {
+    if let Some(level) = condition_levels.max().filter(|level| *level > feature::replay::INITIAL) {
         return level;
     }
     if inventory.evacuation.is_some() {
-        return feature::PROVISIONING;
+        return feature::replay::PROVISIONING;
     }
     match (&inventory.capabilities, &inventory.path_results) {
-        (Some(_), _) => feature::CAPABILITIES,
-        (None, Some(_)) => feature::REQUIRED_PATHS,
-        (None, None) => feature::INITIAL,
+        (Some(_), _) => feature::replay::CAPABILITIES,
+        (None, Some(_)) => feature::replay::REQUIRED_PATHS,
+        (None, None) => feature::replay::INITIAL,
     }
 }
 
@@ -473,11 +487,11 @@ fn job_preconditions(command: &JobCommand) -> Preconditions {
             Preconditions::issued_by(RequiredActor::OwnerOrOperator(*job)).marked_as_new_work()
         }
         JobCommand::Adjust { adjustment, .. } if adjustment.force_marker.is_some() => {
-            BY_OPERATOR.with_required_level(feature::GUARANTEES)
+            BY_OPERATOR.with_required_level(feature::replay::GUARANTEES)
         }
         JobCommand::Kill { job, .. } => {
             Preconditions::issued_by(RequiredActor::OwnerOrOperator(*job))
-                .with_required_level(feature::GUARANTEES)
+                .with_required_level(feature::replay::GUARANTEES)
         }
         JobCommand::Adjust { job, .. }
         | JobCommand::Cancel { job, .. }
@@ -488,10 +502,10 @@ fn job_preconditions(command: &JobCommand) -> Preconditions {
         }
         JobCommand::AdvanceSearch { trial_parameters, .. } => Preconditions {
             is_new_work: !trial_parameters.is_empty(),
-            ..BY_LEADER.with_required_level(feature::SEARCH)
+            ..BY_LEADER.with_required_level(feature::replay::SEARCH)
         },
         JobCommand::Remove(job) => Preconditions::issued_by(RequiredActor::OwnerOrOperator(*job))
-            .with_required_level(feature::POOL_VOLUMES),
+            .with_required_level(feature::replay::POOL_VOLUMES),
         JobCommand::Interact { job, .. } => {
             Preconditions::issued_by(RequiredActor::OwnerOrAdmin(*job)).marked_as_new_work()
         }

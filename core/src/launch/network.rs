@@ -263,7 +263,10 @@ mod tests {
             let mut capabilities: Vec<Capability> =
                 interfaces.map(|text| parse_interface(text).to_capability()).collect();
             capabilities.sort_by(|left, right| left.name.cmp(&right.name));
-            assert_eq!(check_capabilities(&capabilities, crate::feature::FEATURE_LEVEL_MIN), Ok(()));
+            assert_eq!(
+                check_capabilities(&capabilities, crate::feature::FEATURE_LEVEL_MIN),
+                Ok(())
+            );
             (address.to_string(), capabilities)
         };
         let nodes: Vec<_> = nodes.iter().map(parse_node).collect();

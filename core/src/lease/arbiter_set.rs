@@ -147,7 +147,7 @@ impl State {
     /// Always `false` below the feature level `PROVISIONING`.
     #[must_use]
     pub fn is_out_of_service(&self, node: &Node) -> bool {
-        self.feature_level >= feature::PROVISIONING
+        self.feature_level >= feature::replay::PROVISIONING
             && node.drain_at_ms().is_some_and(|at_ms| at_ms <= self.now_ms())
             && node.is_idle()
     }

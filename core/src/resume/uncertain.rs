@@ -76,7 +76,7 @@ impl State {
         if job.compiled.stall_timeout_ms.is_some() {
             return Some(has_hung_here.into());
         }
-        if self.feature_level < feature::RESUME_RULES {
+        if self.feature_level < feature::replay::RESUME_RULES {
             // At these levels, a second restart would end the task.
             return (!has_hung_here).then_some(0);
         }

@@ -336,7 +336,7 @@ impl State {
         }
         // From the feature level `EXPERIMENTS` on, inherited trials do not count as completed,
         // because this search may run corrected code.
-        let counts_inherited_trials = self.feature_level < feature::EXPERIMENTS;
+        let counts_inherited_trials = self.feature_level < feature::replay::EXPERIMENTS;
         let completed_trials = search.trials.iter().filter(|(task, trial)| {
             trial.status == TrialStatus::Completed
                 && (counts_inherited_trials || job.tasks.range().contains(**task))

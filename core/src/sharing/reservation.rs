@@ -59,7 +59,7 @@ pub struct Reservation {
     /// Other workspaces' attempts are stopped to clear the reserved nodes, but not before this
     /// cluster time: until then, a newly chosen busy node may still be exchanged for an idle one.
     /// An attempt is stopped earlier if waiting would shorten its time to save a checkpoint. Always
-    /// `None` below `feature::GUARANTEES`.
+    /// `None` below `feature::replay::GUARANTEES`.
     #[n(3)]
     pub settles_at_ms: Option<u64>,
 }
@@ -109,7 +109,7 @@ impl State {
     pub fn required_free_time_ms(&self, job: &Job) -> u64 {
         let compiled = &job.compiled;
         let mut duration_if_preempted_ms = self.queues[job.queue].settings.policy().min_run_ms;
-        let duration_ms_max = if self.feature_level < feature::GUARANTEES {
+        let duration_ms_max = if self.feature_level < feature::replay::GUARANTEES {
             compiled.legacy_occupancy_ms_max()
         } else {
             duration_if_preempted_ms +=

@@ -63,7 +63,7 @@ pub struct Pool {
     #[cbor(default)]
     pub setup_id: SetupId,
     /// The sizes of the pool's nodes and shapes, sorted; `None` while the cluster's feature level
-    /// is below `feature::NODE_FAULTS`.
+    /// is below `feature::replay::NODE_FAULTS`.
     #[n(6)]
     pub node_sizes: Option<Vec<NodeSize>>,
     /// The capabilities that nodes need for the pool's volumes, sorted; `None` if the pool has no

@@ -81,7 +81,7 @@ pub struct Job {
     pub failures_by_node: Option<FailuresByNode>,
     /// The memory that counts against the owner's quota until the job finishes: its own, and that
     /// of the jobs that it depends on. `None` for a job that was submitted while the feature level
-    /// was below `feature::USER_QUOTAS`.
+    /// was below `feature::replay::USER_QUOTAS`.
     #[n(18)]
     pub quota_bytes: Option<u64>,
     /// The last checkpoint of each task that has reported one.
@@ -92,7 +92,7 @@ pub struct Job {
     pub image_pins: Option<Box<ImagePins>>,
     /// Set by a restore: new attempts get numbers above this one, because the numbers up to it may
     /// have been used after the backup. Always `None` while the feature level is below
-    /// `feature::RESTORE_AND_ACCESS`.
+    /// `feature::replay::RESTORE_AND_ACCESS`.
     #[n(21)]
     pub attempt_floor: Option<AttemptNumber>,
     /// The job's trials, if it is a search.

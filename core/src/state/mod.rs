@@ -209,7 +209,7 @@ pub struct State {
     #[cbor(default)]
     pub missing_paths: Vec<MissingPathRecord>,
     /// An index by owner of the finished jobs that no job depends on. These may be evicted from the
-    /// state. Maintained from `feature::USER_QUOTAS` on.
+    /// state. Maintained from `feature::replay::USER_QUOTAS` on.
     #[n(38)]
     #[cbor(default)]
     pub evictable_jobs: OwnerIndex<PrincipalId, JobId>,
@@ -270,7 +270,7 @@ impl Default for State {
         State {
             cluster: None,
             incarnation: Incarnation(1),
-            feature_level: feature::INITIAL,
+            feature_level: feature::replay::INITIAL,
             leader: None,
             membership: Membership::new(MembershipId(LogIndex(0)), []),
             applied_index: LogIndex(0),

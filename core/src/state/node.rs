@@ -207,7 +207,7 @@ pub struct Leftover {
     #[n(4)]
     pub chain: Chain,
     /// When the node should have reported the assignment as reaped, in cluster time. Always `None`
-    /// below `feature::GUARANTEES`.
+    /// below `feature::replay::GUARANTEES`.
     #[n(5)]
     pub reap_expected_at_ms: Option<u64>,
 }

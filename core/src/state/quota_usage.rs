@@ -25,13 +25,13 @@ pub struct QuotaUsage {
     #[n(3)]
     pub job_count: u64,
     /// The memory that unfinished jobs occupy on each coordinator, in bytes. Counted from
-    /// `feature::USER_QUOTAS` on. A value of 0 is not encoded, so that the encoding at earlier
+    /// `feature::replay::USER_QUOTAS` on. A value of 0 is not encoded, so that the encoding at earlier
     /// feature levels is unchanged.
     #[n(4)]
     #[cbor(skip_if = "is_zero")]
     pub job_bytes: u64,
     /// How the resources count toward guarantees, fair share and quotas on GPU models. Always zero
-    /// below `feature::GUARANTEES`, and then not encoded.
+    /// below `feature::replay::GUARANTEES`, and then not encoded.
     #[n(5)]
     #[cbor(skip_if = "ChargedUsage::is_zero")]
     pub charged: ChargedUsage,

@@ -102,38 +102,38 @@ fields! {
 /// Fields are only ever appended to `State`. A schema with the same count as the previous one
 /// hashes the same fields, but the records in them may have gained fields of their own.
 const SCHEMAS: &[(FeatureLevel, u16)] = &[
-    (feature::INITIAL, 35),
-    (feature::NODE_FAULTS, 35),
-    (feature::REQUIRED_PATHS, 36),
-    (feature::USER_QUOTAS, 37),
-    (feature::CAPABILITIES, 37),
-    (feature::JOB_DATA, 37),
-    (feature::POOL_VOLUMES, 37),
-    (feature::FILE_SERVERS, 37),
-    (feature::RECOVERY, 40),
-    (feature::IMAGES, 40),
-    (feature::RESULTS, 40),
-    (feature::PROVISIONING, 45),
-    (feature::RESTORE_AND_ACCESS, 45),
-    (feature::METRICS, 45),
-    (feature::SEARCH, 45),
-    (feature::PORTAL, 46),
-    (feature::SHARING, 47),
-    (feature::TASK_DEADLINES, 47),
-    (feature::BUDGETS, 48),
-    (feature::MANAGED_STORAGE, 49),
-    (feature::EXPERIMENTS, 49),
-    (feature::AUTO_RESUME, 49),
-    (feature::GUARANTEES, 49),
-    (feature::STEPS, 49),
-    (feature::FLEET_LEASES, 49),
-    (feature::HELD_DIAGNOSES, 49),
-    (feature::SURVIVING_CHECKPOINTS, 49),
-    (feature::SNAPSHOTS, 49),
-    (feature::RESUME_RULES, 49),
-    (feature::LARGE_CHECKPOINTS, 49),
-    (feature::PERSONAL_SECRETS, 49),
-    (feature::EXPIRED_REPAIRS, 49),
+    (feature::replay::INITIAL, 35),
+    (feature::replay::NODE_FAULTS, 35),
+    (feature::replay::REQUIRED_PATHS, 36),
+    (feature::replay::USER_QUOTAS, 37),
+    (feature::replay::CAPABILITIES, 37),
+    (feature::replay::JOB_DATA, 37),
+    (feature::replay::POOL_VOLUMES, 37),
+    (feature::replay::FILE_SERVERS, 37),
+    (feature::replay::RECOVERY, 40),
+    (feature::replay::IMAGES, 40),
+    (feature::replay::RESULTS, 40),
+    (feature::replay::PROVISIONING, 45),
+    (feature::replay::RESTORE_AND_ACCESS, 45),
+    (feature::replay::METRICS, 45),
+    (feature::replay::SEARCH, 45),
+    (feature::replay::PORTAL, 46),
+    (feature::replay::SHARING, 47),
+    (feature::replay::TASK_DEADLINES, 47),
+    (feature::replay::BUDGETS, 48),
+    (feature::replay::MANAGED_STORAGE, 49),
+    (feature::replay::EXPERIMENTS, 49),
+    (feature::replay::AUTO_RESUME, 49),
+    (feature::replay::GUARANTEES, 49),
+    (feature::replay::STEPS, 49),
+    (feature::replay::FLEET_LEASES, 49),
+    (feature::replay::HELD_DIAGNOSES, 49),
+    (feature::replay::SURVIVING_CHECKPOINTS, 49),
+    (feature::replay::SNAPSHOTS, 49),
+    (feature::replay::RESUME_RULES, 49),
+    (feature::replay::LARGE_CHECKPOINTS, 49),
+    (feature::replay::PERSONAL_SECRETS, 49),
+    (feature::replay::EXPIRED_REPAIRS, 49),
     (feature::VERIFIED_RESULTS, 49),
 ];
 
@@ -229,7 +229,7 @@ mod tests {
         let mut changed_state = state.clone();
         changed_state.applied_index = LogIndex(7);
         assert_eq!(differing_slices(&state, &changed_state), ["applied"]);
-        changed_state = State { feature_level: feature::USER_QUOTAS, ..state.clone() };
+        changed_state = State { feature_level: feature::replay::USER_QUOTAS, ..state.clone() };
         assert_eq!(differing_slices(&state, &changed_state), ["feature_level"]);
         let mut changed_state = state.clone();
         changed_state.settings.insert("a".into(), "b".into());
@@ -250,7 +250,7 @@ mod tests {
             assert!(level < next_level && count <= next_count);
         }
         let (first_level, _) = SCHEMAS[0];
-        assert_eq!(first_level, feature::INITIAL);
+        assert_eq!(first_level, feature::replay::INITIAL);
         assert_eq!(HashSchema::for_level(FeatureLevel(99)).number, SCHEMAS.len() as u16);
     }
 }

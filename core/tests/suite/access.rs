@@ -134,7 +134,7 @@ fn membership_is_recorded_before_the_cluster_is_initialized() {
 
 #[test]
 fn feature_levels_rise_one_by_one() {
-    let mut cluster = TestCluster::at_level(feature::INITIAL);
+    let mut cluster = TestCluster::at_level(feature::replay::INITIAL);
     let raise_level =
         |level| Command::Cluster(ClusterCommand::RaiseFeatureLevel(feature_level_raise(level)));
     let skip_rejection = cluster.apply_refused(Actor::Leader, raise_level(2));
@@ -297,7 +297,7 @@ fn domain_accounts_are_accepted_except_at_the_initial_feature_level() {
         grants: Vec::new(),
     };
     let mut latest_level_cluster = TestCluster::new();
-    let mut initial_level_cluster = TestCluster::at_level(feature::INITIAL);
+    let mut initial_level_cluster = TestCluster::at_level(feature::replay::INITIAL);
     for (index, unix_login) in valid_user_names.iter().chain(&valid_only_as_logins).enumerate() {
         let name = format!("user-{index}");
         apply_as_admin(&mut latest_level_cluster, add_user(&name, unix_login));
@@ -327,7 +327,7 @@ fn domain_accounts_are_accepted_except_at_the_initial_feature_level() {
 #[test]
 fn job_names_may_contain_underscores_from_feature_level_1() {
     let mut latest_level_cluster = TestCluster::new();
-    let mut initial_level_cluster = TestCluster::at_level(feature::INITIAL);
+    let mut initial_level_cluster = TestCluster::at_level(feature::replay::INITIAL);
     let submit_named = |cluster: &TestCluster, name: &str| {
         let mut submission = cluster.submission(single_task_job());
         submission.compiled.name = name.into();
@@ -337,7 +337,7 @@ fn job_names_may_contain_underscores_from_feature_level_1() {
         let request = cluster.next_request_id();
         let command = submit_named(cluster, "train_v2");
         let reply = cluster.apply(cluster.admin_actor(), Some(request), command).reply;
-        let level_1 = feature::NODE_FAULTS;
+        let level_1 = feature::replay::NODE_FAULTS;
         assert_eq!(reply.is_ok(), cluster.state.feature_level >= level_1, "{reply:?}");
     }
 }
@@ -593,9 +593,10 @@ fn no_attempt_of_a_disabled_user_starts() {
 #[test]
 fn jobs_are_held_when_their_owner_can_no_longer_submit_them() {
     // The level `RESTORE_AND_ACCESS` added this rule, and `PROVISIONING` is the level before it.
-    for (level, states_after_demotion) in
-        [(feature::RESTORE_AND_ACCESS, "0:Blocked"), (feature::PROVISIONING, "0:Queued")]
-    {
+    for (level, states_after_demotion) in [
+        (feature::replay::RESTORE_AND_ACCESS, "0:Blocked"),
+        (feature::replay::PROVISIONING, "0:Queued"),
+    ] {
         let mut cluster = TestCluster::at_level(level);
         let ben = cluster.add_user("ben", cluster_wide_grants(Role::User));
         let job = submit_array_as(&mut cluster, ben, 1);
@@ -659,7 +660,7 @@ fn certificates_issued_before_a_revocation_are_invalid() {
 
 #[test]
 fn certificates_stay_valid_below_the_feature_level_that_added_user_revocation() {
-    let level_before_revocation = feature::REQUIRED_PATHS;
+    let level_before_revocation = feature::replay::REQUIRED_PATHS;
     let mut cluster = TestCluster::at_level(level_before_revocation);
     let user = principal_id(cluster.add_user("bob", vec![]));
     for is_disabled in [true, false] {

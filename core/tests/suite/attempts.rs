@@ -425,7 +425,7 @@ fn the_time_limit_counts_from_the_start() {
 
 #[test]
 fn a_requeue_overrides_a_stop_at_the_time_limit() {
-    use yard_core::feature::{GUARANTEES, STEPS};
+    use yard_core::feature::replay::{GUARANTEES, STEPS};
     // The feature level `STEPS` added this rule, and `GUARANTEES` is the level before it.
     for (level, expected_states) in [(GUARANTEES, "0:Failed"), (STEPS, "0:Queued")] {
         let mut cluster = TestCluster::at_level(level);

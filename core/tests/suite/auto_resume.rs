@@ -134,7 +134,7 @@ pub(crate) fn add_sample_records(cluster: &mut TestCluster) {
     let queue = QueueConfig { policy: Some(policy), ..QueueConfig::default() };
     let add_queue = ConfigCommand::AddQueue("unattended".into(), queue);
     cluster.apply_ok(cluster.admin_actor(), Command::Config(add_queue));
-    if cluster.state.feature_level >= feature::RESUME_RULES {
+    if cluster.state.feature_level >= feature::replay::RESUME_RULES {
         rules::add_rule_records(cluster);
     }
 }
@@ -212,8 +212,8 @@ fn transient_errors_are_retried_for_as_long_as_checkpoints_advance() {
 #[test]
 fn a_newer_checkpoint_rules_out_a_repeat_at_or_above_the_resume_rules_feature_level() {
     for (level, decision) in [
-        (feature::SNAPSHOTS, ResumeDecision::Repeated),
-        (feature::RESUME_RULES, ResumeDecision::Resume),
+        (feature::replay::SNAPSHOTS, ResumeDecision::Repeated),
+        (feature::replay::RESUME_RULES, ResumeDecision::Resume),
     ] {
         let mut training = Training::with_auto_resume_in(TestCluster::at_level(level));
         training.run_failing_attempt(ErrorKind::Gpu, 400, Some(40));
@@ -322,9 +322,10 @@ fn a_repair_expires_even_if_the_leader_was_paused_during_the_diagnosis() {
 
 #[test]
 fn a_program_error_fails_a_held_task_at_or_above_the_held_diagnoses_feature_level() {
-    for (level, expected_states) in
-        [(feature::FLEET_LEASES, "0:Blocked"), (feature::HELD_DIAGNOSES, "0:Failed")]
-    {
+    for (level, expected_states) in [
+        (feature::replay::FLEET_LEASES, "0:Blocked"),
+        (feature::replay::HELD_DIAGNOSES, "0:Failed"),
+    ] {
         let compiled = with_auto_resume(gang_of(2, 1));
         let mut training = Training::in_cluster(TestCluster::at_level(level), compiled);
         let allocation = training.start();
@@ -395,7 +396,9 @@ fn a_repeated_culprit_is_cordoned_and_remembered_for_weeks() {
 
 #[test]
 fn a_lost_node_has_an_incident_at_or_above_the_auto_resume_feature_level() {
-    for (level, incident_count) in [(feature::EXPERIMENTS, 0), (feature::AUTO_RESUME, 1)] {
+    for (level, incident_count) in
+        [(feature::replay::EXPERIMENTS, 0), (feature::replay::AUTO_RESUME, 1)]
+    {
         let mut cluster = TestCluster::at_level(level);
         let node = cluster.join_node("a", NODE_CPU_COUNT, NO_GPUS);
         let job = cluster.submit(single_task_job());

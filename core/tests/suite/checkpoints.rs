@@ -367,9 +367,9 @@ fn an_announced_shutdown_shortens_the_checkpoint_wait_and_the_grace_period() {
         Some(ExitCause::Drained)
     );
     // For a job without a checkpoint policy, a shutdown shortens the grace period only from
-    // `feature::RECOVERY` on.
-    let earlier_level = feature::FILE_SERVERS;
-    for (level, grace_ms) in [(earlier_level, GRACE_MS), (feature::RECOVERY, 8_000)] {
+    // `feature::replay::RECOVERY` on.
+    let earlier_level = feature::replay::FILE_SERVERS;
+    for (level, grace_ms) in [(earlier_level, GRACE_MS), (feature::replay::RECOVERY, 8_000)] {
         let mut gang_without_policy =
             RunningGang::in_cluster(TestCluster::at_level(level), gang_of(2, 1));
         gang_without_policy.announce_shutdown(8_000);
@@ -436,19 +436,19 @@ fn each_array_task_has_a_checkpoint_and_only_some_are_kept_after_the_tasks_finis
 
 #[test]
 fn checkpoint_policies_and_reports_require_the_recovery_feature_level() {
-    let level = FeatureLevel(feature::RECOVERY.0 - 1);
+    let level = FeatureLevel(feature::replay::RECOVERY.0 - 1);
     let compiled = with_checkpoint_policy(single_task_job());
     let mut cluster = TestCluster::at_level(level);
     let submit = JobCommand::Submit(Box::new(cluster.submission(compiled)));
-    assert_eq!(required_level(&Command::Job(submit)), feature::RECOVERY);
+    assert_eq!(required_level(&Command::Job(submit)), feature::replay::RECOVERY);
     let report = cluster.report_command(NodeId(0), AllocationId(0), periodic_checkpoint(1));
-    assert_eq!(required_level(&report), feature::RECOVERY);
+    assert_eq!(required_level(&report), feature::replay::RECOVERY);
 }
 
 #[test]
 fn recording_the_fallback_checkpoint_and_the_node_requires_the_results_feature_level() {
-    let earlier_level = feature::IMAGES;
-    for level in [earlier_level, feature::RESULTS] {
+    let earlier_level = feature::replay::IMAGES;
+    for level in [earlier_level, feature::replay::RESULTS] {
         let mut gang = RunningGang::in_cluster(
             TestCluster::at_level(level),
             with_checkpoint_policy(gang_of(2, 1)),
@@ -461,7 +461,7 @@ fn recording_the_fallback_checkpoint_and_the_node_requires_the_results_feature_l
         let step_of = |fallback: Option<(Box<str>, u64)>| fallback.map(|(_, step)| step);
         let node_and_fallback_step =
             (last_checkpoint.node, step_of(last_checkpoint.fallback.clone()));
-        if level < feature::RESULTS {
+        if level < feature::replay::RESULTS {
             assert_eq!(node_and_fallback_step, (None, None));
             continue;
         }
@@ -477,11 +477,11 @@ fn recording_the_fallback_checkpoint_and_the_node_requires_the_results_feature_l
 
 #[test]
 fn attempt_numbers_skip_ahead_at_a_restore() {
-    // From `feature::RESTORE_AND_ACCESS` on, a restore skips 1,000 attempt numbers, plus one per
+    // From `feature::replay::RESTORE_AND_ACCESS` on, a restore skips 1,000 attempt numbers, plus one per
     // second of backup age.
-    let earlier_level = feature::PROVISIONING;
+    let earlier_level = feature::replay::PROVISIONING;
     for (level, expected_attempts) in
-        [(earlier_level, [2, 1]), (feature::RESTORE_AND_ACCESS, [1_062, 1_061])]
+        [(earlier_level, [2, 1]), (feature::replay::RESTORE_AND_ACCESS, [1_062, 1_061])]
     {
         let RunningGang { mut cluster, job, .. } = RunningGang::in_cluster(
             TestCluster::at_level(level),

@@ -452,7 +452,7 @@ fn nodes_take_work_only_if_they_can_mount_the_pool_volumes() {
     );
 
     // This feature level predates the volumes of pools.
-    let mut old_cluster = TestCluster::at_level(feature::JOB_DATA);
+    let mut old_cluster = TestCluster::at_level(feature::replay::JOB_DATA);
     let pool = old_cluster.pool;
     let workspace = old_cluster.workspace;
     apply_as_admin(&mut old_cluster, add_volume("nas:/sets"));
@@ -601,7 +601,7 @@ fn a_job_mount_replaces_a_pool_volume_that_it_overlaps() {
 
 #[test]
 fn new_volume_kinds_require_their_feature_level() {
-    let mut cluster = TestCluster::at_level(feature::JOB_DATA);
+    let mut cluster = TestCluster::at_level(feature::replay::JOB_DATA);
     let add_volume = |name: &str, definition: &str| ConfigCommand::AddVolume {
         workspace: WorkspaceId(0),
         name: name.into(),
@@ -620,7 +620,7 @@ fn new_volume_kinds_require_their_feature_level() {
         let rejection = apply_refused_as_admin(&mut cluster, command);
         assert_eq!(rejection.code(), ErrorCode::FeatureLevelTooLow, "{rejection:?}");
     }
-    let mut newer_cluster = TestCluster::at_level(feature::POOL_VOLUMES);
+    let mut newer_cluster = TestCluster::at_level(feature::replay::POOL_VOLUMES);
     create_object(&mut newer_cluster, add_volume("new", gcs_volume));
     let rejection = apply_refused_as_admin(
         &mut newer_cluster,
@@ -638,7 +638,7 @@ fn bucket_options_require_their_feature_level_and_an_agent_capability() {
     };
     let definition_with_bucket_options =
         r#"{"kind":"s3","source":"sets","options":{"part_size":"64MiB"}}"#;
-    let mut old_cluster = TestCluster::at_level(feature::PROVISIONING);
+    let mut old_cluster = TestCluster::at_level(feature::replay::PROVISIONING);
     assert_eq!(
         apply_refused_as_admin(&mut old_cluster, add_volume(definition_with_bucket_options)).code(),
         ErrorCode::FeatureLevelTooLow
@@ -674,9 +674,13 @@ fn changing_a_volume_updates_the_capabilities_that_unfinished_jobs_require() {
     // The requirements of jobs are updated from the level `RESTORE_AND_ACCESS` on. `PROVISIONING`
     // is the level before it.
     for (level, definition, expected_capabilities) in [
-        (feature::RESTORE_AND_ACCESS, S3_VOLUME_WITH_OPTIONS, "buckets.options mount.nfs mount.s3"),
-        (feature::RESTORE_AND_ACCESS, S3_VOLUME, "mount.nfs mount.s3"),
-        (feature::PROVISIONING, S3_VOLUME, "mount.nfs"),
+        (
+            feature::replay::RESTORE_AND_ACCESS,
+            S3_VOLUME_WITH_OPTIONS,
+            "buckets.options mount.nfs mount.s3",
+        ),
+        (feature::replay::RESTORE_AND_ACCESS, S3_VOLUME, "mount.nfs mount.s3"),
+        (feature::replay::PROVISIONING, S3_VOLUME, "mount.nfs"),
     ] {
         let mut cluster = TestCluster::at_level(level);
         let workspace = cluster.workspace;
@@ -723,7 +727,10 @@ fn changing_a_volume_updates_the_capabilities_that_unfinished_jobs_require() {
             Placement { job: mounting_job, tasks: vec![TaskRange::one(1)], assignments };
         // The node has only `mount.nfs`, so it can take the task only if the job's requirements
         // have not changed.
-        assert_eq!(cluster.try_place(second_task).is_ok(), level < feature::RESTORE_AND_ACCESS);
+        assert_eq!(
+            cluster.try_place(second_task).is_ok(),
+            level < feature::replay::RESTORE_AND_ACCESS
+        );
         cluster.run_to_end(node, allocation, ExitCause::Exited(0));
         assert_eq!(cluster.state.check(), []);
     }

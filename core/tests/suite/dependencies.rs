@@ -73,16 +73,17 @@ fn a_singleton_ignores_other_names_and_other_users() {
 
 #[test]
 fn a_singleton_needs_its_feature_level() {
-    let mut cluster = TestCluster::at_level(feature::LARGE_CHECKPOINTS);
+    let mut cluster = TestCluster::at_level(feature::replay::LARGE_CHECKPOINTS);
     let rejection = try_submit(&mut cluster, named("s", true)).unwrap_err();
     assert!(rejection.to_string().contains("needs feature level 30"), "{rejection}");
 }
 
 #[test]
 fn only_arrays_that_wait_by_index_count_toward_their_limit() {
-    for (level, expected_count) in
-        [(feature::LARGE_CHECKPOINTS, 0), (feature::PERSONAL_SECRETS, PER_INDEX_DEPENDENTS_MAX)]
-    {
+    for (level, expected_count) in [
+        (feature::replay::LARGE_CHECKPOINTS, 0),
+        (feature::replay::PERSONAL_SECRETS, PER_INDEX_DEPENDENTS_MAX),
+    ] {
         let mut cluster = TestCluster::at_level(level);
         let array = cluster.submit(array_of(2));
         for _ in 0..PER_INDEX_DEPENDENTS_MAX {

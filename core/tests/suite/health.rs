@@ -116,10 +116,10 @@ fn the_largest_host_is_accepted_at_the_level_of_the_previous_release() {
     });
     let mut cluster = TestCluster::new();
     let node = cluster.join_node("a", 512, &["H100"; 112]);
-    cluster.state.feature_level = feature::EXPIRED_REPAIRS;
+    cluster.state.feature_level = feature::replay::EXPIRED_REPAIRS;
     let mut inventory = (*cluster.state.nodes[node].inventory).clone();
     inventory.capabilities = Some(features.clone().chain(subnets).collect());
-    let fitted = inventory.restricted_to_level(feature::EXPIRED_REPAIRS);
+    let fitted = inventory.restricted_to_level(feature::replay::EXPIRED_REPAIRS);
     update_inventory(&mut cluster, node, |inventory| *inventory = fitted).unwrap();
     let stored = &cluster.state.nodes[node].inventory;
     assert!(features.into_iter().all(|feature| stored.capability(&feature.name).is_some()));
@@ -332,7 +332,11 @@ fn the_latest_feature_level_cordons_only_for_node_faults_unlike_the_initial_one(
         (ExitCause::Lost(LostReason::LeaseExpired), true, false),
         (ExitCause::Exited(1), false, false),
     ] {
-        assert_eq!(is_cordoned_by(feature::INITIAL, cause), cordons_at_initial_level, "{cause}");
+        assert_eq!(
+            is_cordoned_by(feature::replay::INITIAL, cause),
+            cordons_at_initial_level,
+            "{cause}"
+        );
         assert_eq!(is_cordoned_by(FEATURE_LEVEL_MAX, cause), cordons_at_latest_level, "{cause}");
     }
 }
@@ -410,7 +414,7 @@ fn a_cordoned_node_that_fails_its_burn_in_test_waits_for_an_operator() {
 #[test]
 fn an_older_level_rejects_link_conditions_and_does_not_wait_for_the_burn_in_test() {
     use ConditionKind::{BurnIn, ClockSkew, LinkDown};
-    let mut cluster = TestCluster::at_level(feature::EXPERIMENTS);
+    let mut cluster = TestCluster::at_level(feature::replay::EXPERIMENTS);
     let node = join_node_with_burn_in(&mut cluster);
     let conditions = [ClockSkew, LinkDown, BurnIn].map(|kind| condition(kind, None));
     let report = |inventory: &mut Inventory| inventory.conditions = conditions.to_vec();

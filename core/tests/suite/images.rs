@@ -153,8 +153,8 @@ fn registry_credentials_are_not_a_workspace_secret() {
 
 #[test]
 fn a_job_with_an_image_requires_the_images_feature_level() {
-    let cluster = TestCluster::at_level(FeatureLevel(feature::IMAGES.0 - 1));
+    let cluster = TestCluster::at_level(FeatureLevel(feature::replay::IMAGES.0 - 1));
     let compiled = with_image(single_task_job());
     let submit = Command::Job(JobCommand::Submit(Box::new(cluster.submission(compiled))));
-    assert_eq!(required_level(&submit), feature::IMAGES);
+    assert_eq!(required_level(&submit), feature::replay::IMAGES);
 }

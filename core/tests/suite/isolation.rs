@@ -402,7 +402,9 @@ fn a_drained_node_that_is_shut_down_does_not_delay_failover() {
 
 #[test]
 fn a_drained_node_stays_in_service_below_the_provisioning_feature_level() {
-    for (level, is_out_of_service) in [(feature::RESULTS, false), (feature::PROVISIONING, true)] {
+    for (level, is_out_of_service) in
+        [(feature::replay::RESULTS, false), (feature::replay::PROVISIONING, true)]
+    {
         let mut cluster = TestCluster::at_level(level);
         let node = cluster.join_node("n0", NODE_CPU_COUNT, NO_GPUS);
         let schedule = DrainSchedule { delay_ms: 0, grace_ms: None, reason: String::new() };

@@ -11,7 +11,7 @@ const ONLY_TASK: TaskRange = TaskRange { first: 0, len: 1 };
 
 #[test]
 fn a_new_time_limit_is_sent_to_the_nodes_that_enforce_it() {
-    for level in [feature::INITIAL, FEATURE_LEVEL_MAX] {
+    for level in [feature::replay::INITIAL, FEATURE_LEVEL_MAX] {
         let mut cluster = TestCluster::at_level(level);
         let cpu_count = 4;
         let node = cluster.join_node("a", cpu_count, &[]);
@@ -27,7 +27,7 @@ fn a_new_time_limit_is_sent_to_the_nodes_that_enforce_it() {
         let adjustment = JobAdjustment { time_limit_ms: Some(90_000), ..JobAdjustment::default() };
         cluster.apply_job_command(JobCommand::Adjust { job, adjustment });
         let (new_generation, new_limit_ms) = generation_and_limit(&cluster);
-        if level == feature::INITIAL {
+        if level == feature::replay::INITIAL {
             // At the feature level of the first release, nodes do not receive the limit, so the
             // desired set does not change.
             assert_eq!((old_limit_ms, new_limit_ms), (None, None));
@@ -62,5 +62,8 @@ fn is_queued_after_outage(level: FeatureLevel) -> bool {
 #[test]
 fn a_start_time_follows_the_wall_clock_across_an_outage() {
     assert!(is_queued_after_outage(FEATURE_LEVEL_MAX));
-    assert!(!is_queued_after_outage(feature::INITIAL), "at this level, the job keeps waiting");
+    assert!(
+        !is_queued_after_outage(feature::replay::INITIAL),
+        "at this level, the job keeps waiting"
+    );
 }

@@ -655,20 +655,23 @@ fn a_finished_task_loses_its_checkpoints_if_its_job_has_too_many_checkpointed_ta
 #[test]
 fn managed_checkpoints_need_their_level_even_if_the_job_also_uses_a_lower_level_feature() {
     let level_of = |compiled: CompiledJob| {
-        let submission = TestCluster::at_level(feature::MANAGED_STORAGE).submission(compiled);
+        let submission =
+            TestCluster::at_level(feature::replay::MANAGED_STORAGE).submission(compiled);
         required_level(&Command::Job(JobCommand::Submit(Box::new(submission))))
     };
     let preemptible = CompiledJob { preemptible: Some(true), ..single_task_job() };
     let subscribed = CompiledJob { subscriptions: Some(Vec::new()), ..single_task_job() };
-    for (compiled, level) in [(preemptible, feature::SHARING), (subscribed, feature::PORTAL)] {
+    for (compiled, level) in
+        [(preemptible, feature::replay::SHARING), (subscribed, feature::replay::PORTAL)]
+    {
         assert_eq!(level_of(compiled.clone()), level);
-        assert_eq!(level_of(with_managed_checkpoints(compiled)), feature::MANAGED_STORAGE);
+        assert_eq!(level_of(with_managed_checkpoints(compiled)), feature::replay::MANAGED_STORAGE);
     }
 }
 
 #[test]
 fn managed_checkpoints_need_their_feature_level() {
-    let mut cluster = TestCluster::at_level(FeatureLevel(feature::MANAGED_STORAGE.0 - 1));
+    let mut cluster = TestCluster::at_level(FeatureLevel(feature::replay::MANAGED_STORAGE.0 - 1));
     let submission = cluster.submission(with_managed_checkpoints(single_task_job()));
     let submit = Command::Job(JobCommand::Submit(Box::new(submission)));
     let rejection = cluster.apply_refused(cluster.admin_actor(), submit);

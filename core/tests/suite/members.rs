@@ -292,7 +292,7 @@ fn members_are_promoted_and_removed_on_request_but_the_last_voter_stays() {
 
 #[test]
 fn all_current_and_future_members_must_support_a_raised_feature_level() {
-    let mut cluster = TestCluster::at_level(feature::INITIAL);
+    let mut cluster = TestCluster::at_level(feature::replay::INITIAL);
     let voters = member_ids(&[1, 2]);
     let set_voters = ClusterCommand::SetVoters { voters: voters.clone(), new_voters: None };
     cluster.apply_ok(Actor::Leader, Command::Cluster(set_voters));

@@ -161,7 +161,7 @@ fn a_notice_has_limits_and_needs_its_feature_level() {
         cluster.apply_refused(Actor::Node(node), command);
     }
     // `FILE_SERVERS` is a feature level below the one that introduced notices.
-    let mut cluster = TestCluster::at_level(feature::FILE_SERVERS);
+    let mut cluster = TestCluster::at_level(feature::replay::FILE_SERVERS);
     let node = cluster.join_node("a", NODE_CPU_COUNT, NO_GPUS);
     let command = Command::Node(NodeCommand::SetNotice { node, notice: None });
     let rejection = cluster.apply_refused(Actor::Node(node), command);

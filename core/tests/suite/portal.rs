@@ -213,7 +213,7 @@ fn the_portal_acts_as_an_existing_user_only_after_an_admin_has_linked_them() {
 fn sign_ins_match_users_by_name_only_at_old_feature_levels() {
     // From the feature level `BUDGETS` on, a user is linked to the subject id of an account at the
     // identity provider. `TASK_DEADLINES` is the last level without such links.
-    let mut cluster = TestCluster::at_level(feature::TASK_DEADLINES);
+    let mut cluster = TestCluster::at_level(feature::replay::TASK_DEADLINES);
     let Reply::Created(Object::Service(portal_id)) =
         cluster.apply_ok(cluster.admin_actor(), add_portal_command("web"))
     else {
@@ -245,9 +245,9 @@ fn sign_ins_match_users_by_name_only_at_old_feature_levels() {
         add_link_token_command(1, late_user),
         link_sign_in_command("i 2", 1, SECRET_SHA256),
     ];
-    assert_eq!(link_commands.each_ref().map(required_level), [feature::BUDGETS; 3]);
+    assert_eq!(link_commands.each_ref().map(required_level), [feature::replay::BUDGETS; 3]);
 
-    let raise = ClusterCommand::RaiseFeatureLevel(feature_level_raise(feature::BUDGETS.0));
+    let raise = ClusterCommand::RaiseFeatureLevel(feature_level_raise(feature::replay::BUDGETS.0));
     cluster.apply_ok(Actor::Leader, Command::Cluster(raise));
     assert_eq!(
         cluster.apply_refused(portal, sign_in_command("i 2", "late", None)).code(),
@@ -348,7 +348,7 @@ fn session_tokens_are_limited_and_revocable_and_no_admin_creates_them_for_others
         ]
         .each_ref()
         .map(required_level),
-        [feature::PORTAL; 3]
+        [feature::replay::PORTAL; 3]
     );
 }
 

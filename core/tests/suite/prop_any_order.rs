@@ -62,13 +62,13 @@ impl Scenario {
         for (index, gpu_models) in [&["h100"; 3][..], &["h100"; 3], &[]].iter().enumerate() {
             let cpu_count = 4;
             let node = cluster.join_node(&format!("n{index}"), cpu_count, gpu_models);
-            if level >= feature::MANAGED_STORAGE {
+            if level >= feature::replay::MANAGED_STORAGE {
                 cluster.support_managed_checkpoints(node);
-            } else if level >= feature::RECOVERY {
+            } else if level >= feature::replay::RECOVERY {
                 cluster.set_only_capability(node, capability::CHECKPOINT);
             }
         }
-        if level >= feature::PROVISIONING {
+        if level >= feature::replay::PROVISIONING {
             arbitrary_provisioning::add_pools(&mut cluster);
         }
         arbitrary_sharing::add_reserving_workspace(&mut cluster);
@@ -97,7 +97,7 @@ impl Scenario {
         // may decide several unrelated things. Each is named after its main use.
         let (selector, seeds) = *operation;
         // The highest 48 of the 256 selector values produce provisioning commands.
-        if selector >= 208 && self.cluster.state.feature_level >= feature::PROVISIONING {
+        if selector >= 208 && self.cluster.state.feature_level >= feature::replay::PROVISIONING {
             let (actor, command) =
                 arbitrary_provisioning::provisioning_command(&self.cluster, first_seeds(seeds));
             return self.apply_ignoring_rejection(actor, command);
@@ -173,7 +173,9 @@ impl Scenario {
     fn submit_job(&mut self, seeds: [u8; 4]) {
         let [kind_seed, size_seed, dependency_seed, dependency_kind_seed] = seeds;
         let mut compiled = compiled_job_from(kind_seed, size_seed);
-        if self.cluster.state.feature_level >= feature::MANAGED_STORAGE && dependency_seed < 100 {
+        if self.cluster.state.feature_level >= feature::replay::MANAGED_STORAGE
+            && dependency_seed < 100
+        {
             compiled = checkpoints::with_managed_checkpoints(compiled);
         }
         let dependency = self.pick_job(dependency_seed);

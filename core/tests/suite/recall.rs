@@ -365,7 +365,7 @@ fn the_recall_timer_restarts_with_each_task_of_a_chain() {
 #[test]
 fn the_time_limit_of_a_task_does_not_stop_the_next_task_of_its_chain() {
     let prepare_timeout = ExitCause::PrepareFailed(PrepareStep::Barrier);
-    let old_level = feature::USER_QUOTAS;
+    let old_level = feature::replay::USER_QUOTAS;
     for (level, expected_cause) in [(old_level, Some(prepare_timeout)), (FEATURE_LEVEL_MAX, None)] {
         let mut cluster = TestCluster::at_level(level);
         let node = cluster.join_node("a", NODE_CPU_COUNT, NO_GPUS);
@@ -424,8 +424,8 @@ fn a_recall_keeps_the_deadline_of_the_current_task() {
         ("the task reaches its limit", time_limit_ms, true, 600, [None, Some(ExitCause::TimedOut)]),
     ];
     for (case, time_limit_ms, is_started, wait_ms, expected_causes) in cases {
-        let previous_level = feature::SHARING;
-        let levels = [previous_level, feature::TASK_DEADLINES];
+        let previous_level = feature::replay::SHARING;
+        let levels = [previous_level, feature::replay::TASK_DEADLINES];
         let causes =
             levels.map(|level| stop_cause_after_recall(level, time_limit_ms, is_started, wait_ms));
         assert_eq!(causes, expected_causes, "{case}");
@@ -434,7 +434,7 @@ fn a_recall_keeps_the_deadline_of_the_current_task() {
 
 #[test]
 fn the_initial_feature_level_recalls_nothing() {
-    let mut cluster = TestCluster::at_level(feature::INITIAL);
+    let mut cluster = TestCluster::at_level(feature::replay::INITIAL);
     let (node, job, allocation) = start_chain_of_six(&mut cluster);
     hold_job(&mut cluster, job);
     drain_node(&mut cluster, node, /* delay_ms */ 0);
@@ -450,7 +450,7 @@ fn the_initial_feature_level_recalls_nothing() {
 fn quotas_recall_nothing_below_their_feature_level() {
     // Quotas recall tasks from the level `REQUIRED_PATHS` on, and `NODE_FAULTS` is the level before
     // it.
-    let mut cluster = TestCluster::at_level(feature::NODE_FAULTS);
+    let mut cluster = TestCluster::at_level(feature::replay::NODE_FAULTS);
     let (node, ..) = start_chain_of_six(&mut cluster);
     let quota = QuotaLimits { tasks: Some(0), ..QuotaLimits::default() };
     let set_quota = ConfigCommand::SetQuota(QuotaScope::Queue(cluster.queue), Some(quota));

@@ -37,19 +37,19 @@ fn sample_state(level: FeatureLevel) -> State {
         Command::Cluster(ClusterCommand::SetVoters { voters, new_voters }),
     );
     add_pools_and_queues(&mut cluster);
-    if level >= feature::POOL_VOLUMES {
+    if level >= feature::replay::POOL_VOLUMES {
         add_pool_volumes(&mut cluster);
     }
     add_jobs(&mut cluster);
-    if level >= feature::CAPABILITIES {
+    if level >= feature::replay::CAPABILITIES {
         add_capabilities(&mut cluster);
     }
-    if level >= feature::JOB_DATA {
+    if level >= feature::replay::JOB_DATA {
         let code =
             CodeRef { manifest_sha256: [8; 32], total_bytes: 9, file_count: 1, revision: None };
         cluster.submit(CompiledJob { code: Some(Box::new(code)), ..single_task_job() });
     }
-    if level >= feature::FILE_SERVERS {
+    if level >= feature::replay::FILE_SERVERS {
         let keys = LocalityKeys {
             inputs: vec![LocalityKey(3)],
             packages: Some(LocalityKey(4)),
@@ -57,7 +57,7 @@ fn sample_state(level: FeatureLevel) -> State {
         };
         cluster.submit(CompiledJob { locality: Some(keys.into()), ..single_task_job() });
     }
-    if level >= feature::RECOVERY {
+    if level >= feature::replay::RECOVERY {
         add_arbiters(&mut cluster);
         add_checkpoints(&mut cluster);
         let node = cluster.join_node("spot", NODE_CPU_COUNT, NO_GPUS);
@@ -71,11 +71,11 @@ fn sample_state(level: FeatureLevel) -> State {
         cluster.apply_ok(Actor::Node(node), Command::Node(NodeCommand::SetNotice { node, notice }));
         add_repairs(&mut cluster);
     }
-    if level >= feature::IMAGES {
+    if level >= feature::replay::IMAGES {
         add_images(&mut cluster);
     }
     add_users_and_tokens(&mut cluster);
-    if level >= feature::PROVISIONING {
+    if level >= feature::replay::PROVISIONING {
         add_managed_pools(&mut cluster);
     }
     add_records_of_other_suites(&mut cluster, level);
@@ -96,25 +96,25 @@ fn add_rejections(cluster: &mut TestCluster) {
 }
 
 fn add_records_of_other_suites(cluster: &mut TestCluster, level: FeatureLevel) {
-    if level >= feature::PORTAL {
+    if level >= feature::replay::PORTAL {
         crate::portal::add_sample_records(cluster);
     }
-    if level >= feature::SHARING {
+    if level >= feature::replay::SHARING {
         crate::sharing::add_sample_records(cluster);
     }
-    if level >= feature::MANAGED_STORAGE {
+    if level >= feature::replay::MANAGED_STORAGE {
         crate::managed_checkpoints::add_sample_records(cluster);
     }
-    if level >= feature::EXPERIMENTS {
+    if level >= feature::replay::EXPERIMENTS {
         crate::searches::add_sample_records(cluster);
     }
-    if level >= feature::AUTO_RESUME {
+    if level >= feature::replay::AUTO_RESUME {
         crate::auto_resume::add_sample_records(cluster);
     }
-    if level >= feature::GUARANTEES {
+    if level >= feature::replay::GUARANTEES {
         crate::guarantees::add_sample_records(cluster);
     }
-    if level >= feature::PERSONAL_SECRETS {
+    if level >= feature::replay::PERSONAL_SECRETS {
         crate::personal_secrets::add_sample_records(cluster);
     }
 }
@@ -122,11 +122,11 @@ fn add_records_of_other_suites(cluster: &mut TestCluster, level: FeatureLevel) {
 /// Adds a snapshot, and sets the fields of a restore directly. A restore would set them too, but
 /// would also remove other sample records.
 fn add_checkpoint_catalog_fields(cluster: &mut TestCluster) {
-    if cluster.state.feature_level >= feature::SNAPSHOTS {
+    if cluster.state.feature_level >= feature::replay::SNAPSHOTS {
         crate::managed_checkpoints::add_snapshot_records(cluster);
     }
     let state = &mut cluster.state;
-    if state.feature_level >= feature::SURVIVING_CHECKPOINTS {
+    if state.feature_level >= feature::replay::SURVIVING_CHECKPOINTS {
         let catalog = &mut state.checkpoints;
         catalog.survivor_search = Some(yard_core::checkpoints::SurvivorSearch::Finished);
         let task = *catalog.tasks.first().unwrap().0;
@@ -153,7 +153,7 @@ fn add_managed_pools(cluster: &mut TestCluster) {
         ServiceInstance { host, version, driver_or_issuer: driver, account_or_url: account };
     cluster.apply_provision_command(ProvisionCommand::SetInstance(provider, Some(instance)));
     let fallback_capacity_type =
-        (cluster.state.feature_level >= feature::PORTAL).then_some(CapacityType::Dedicated);
+        (cluster.state.feature_level >= feature::replay::PORTAL).then_some(CapacityType::Dedicated);
     let settings = ProvisioningSettings {
         capacity_type: CapacityType::Spot,
         fallback_capacity_type,
@@ -198,7 +198,7 @@ fn add_managed_pools(cluster: &mut TestCluster) {
     cluster.report_observation(machine_ids[2], Observation::Deleted);
     let error = ProviderError { kind: ProviderFailureKind::Capacity, message: "none".into() };
     cluster.report_observation(machine_ids[3], |name| Observation::CreateFailed(name, error));
-    if cluster.state.feature_level >= feature::BUDGETS {
+    if cluster.state.feature_level >= feature::replay::BUDGETS {
         cluster.advance_time(10);
         let key = BudgetKey { scope: BudgetScope::Pool(pool), period: BudgetPeriod::Month };
         let webhook = Some("ops".into());
@@ -416,7 +416,7 @@ fn add_jobs(cluster: &mut TestCluster) {
     let mut compiled_dependent = single_task_job();
     compiled_dependent.dependencies.on_any_outcome = vec![gang_job];
     cluster.submit(compiled_dependent);
-    if cluster.state.feature_level >= feature::REQUIRED_PATHS {
+    if cluster.state.feature_level >= feature::replay::REQUIRED_PATHS {
         let required_paths =
             RequiredPaths { workdir: Some("/share".into()), program: None, inputs: None };
         let missing_path_job = cluster

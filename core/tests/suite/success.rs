@@ -14,7 +14,7 @@ use yard_core::job::SuccessRule;
 
 const EXIT_SUCCESS: ExitCause = ExitCause::Exited(0);
 /// The last feature level before `RESULTS`, which introduced the stricter rules for success.
-const LEVEL_BEFORE_RESULTS: FeatureLevel = feature::IMAGES;
+const LEVEL_BEFORE_RESULTS: FeatureLevel = feature::replay::IMAGES;
 
 /// Starts a gang on two nodes of a new cluster.
 fn start_gang(
@@ -44,7 +44,7 @@ fn a_stop_of_another_rank_overrides_exit_code_0_of_the_first_rank_in_either_orde
     {
         for first_node_exits_first in [true, false] {
             let (mut cluster, [first_node, other_node], job, allocation) =
-                start_gang(feature::RESULTS, SuccessRule::FirstRank);
+                start_gang(feature::replay::RESULTS, SuccessRule::FirstRank);
             let mut exits = [(first_node, EXIT_SUCCESS), (other_node, stop_cause)];
             if !first_node_exits_first {
                 exits.reverse();
@@ -64,7 +64,7 @@ fn a_stop_of_another_rank_overrides_exit_code_0_of_the_first_rank_in_either_orde
 #[test]
 fn losing_a_node_before_its_exit_overrides_exit_code_0_of_the_first_rank() {
     let (mut cluster, [first_node, other_node], job, allocation) =
-        start_gang(feature::RESULTS, SuccessRule::FirstRank);
+        start_gang(feature::replay::RESULTS, SuccessRule::FirstRank);
     cluster.report_exited(first_node, allocation, EXIT_SUCCESS);
     cluster.mark_lost(other_node);
     assert_eq!(task_exit_cause(&cluster, job), Some(ExitCause::NodeLost));
@@ -79,7 +79,7 @@ fn ranks_that_exit_because_the_first_rank_has_finished_do_not_change_its_success
     for exit_cause in [EXIT_SUCCESS, ExitCause::Exited(1), ExitCause::Signaled(6)] {
         for first_node_exits_first in [true, false] {
             let (mut cluster, [first_node, other_node], job, allocation) =
-                start_gang(feature::RESULTS, SuccessRule::FirstRank);
+                start_gang(feature::replay::RESULTS, SuccessRule::FirstRank);
             let mut exits = [(first_node, EXIT_SUCCESS), (other_node, exit_cause)];
             if !first_node_exits_first {
                 exits.reverse();
@@ -99,7 +99,7 @@ fn ranks_that_exit_because_the_first_rank_has_finished_do_not_change_its_success
 #[test]
 fn losing_a_node_whose_ranks_have_succeeded_does_not_stop_the_others() {
     let (mut cluster, [slow_node, finished_node], job, allocation) =
-        start_gang(feature::RESULTS, SuccessRule::EveryRank);
+        start_gang(feature::replay::RESULTS, SuccessRule::EveryRank);
     cluster.report_exited(finished_node, allocation, EXIT_SUCCESS);
     cluster.mark_lost(finished_node);
     assert_eq!(cluster.task_states(job), "0:Running");

@@ -178,7 +178,7 @@ fn a_checkpoint_of_another_job_with_the_same_id_is_not_adopted() {
 
 #[test]
 fn below_its_feature_level_a_survivor_is_only_kept() {
-    let (training, [_, _, step_30]) = restored_training(feature::HELD_DIAGNOSES);
+    let (training, [_, _, step_30]) = restored_training(feature::replay::HELD_DIAGNOSES);
     let state = &training.cluster.state;
     assert!(!state.awaits_survivor_search(&state.jobs[training.task.job]));
     assert_eq!(training.record().known_number, None);

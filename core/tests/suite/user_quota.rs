@@ -234,7 +234,7 @@ fn a_large_job_among_many_small_ones_is_not_evicted_when_it_finishes() {
 #[test]
 fn existing_finished_jobs_are_indexed_when_the_feature_level_rises() {
     // `REQUIRED_PATHS` is the last feature level before `USER_QUOTAS`.
-    let mut cluster = TestCluster::at_level(feature::REQUIRED_PATHS);
+    let mut cluster = TestCluster::at_level(feature::replay::REQUIRED_PATHS);
     let independent_job = cluster.submit(single_task_job());
     let dependency = cluster.submit(single_task_job());
     let dependent = cluster.submit(held_dependent_of(&[dependency]));
@@ -244,7 +244,7 @@ fn existing_finished_jobs_are_indexed_when_the_feature_level_rises() {
     cluster.apply_ok(
         Actor::Leader,
         Command::Cluster(ClusterCommand::RaiseFeatureLevel(feature_level_raise(
-            feature::USER_QUOTAS.0,
+            feature::replay::USER_QUOTAS.0,
         ))),
     );
     let evictable_jobs: Vec<_> =
@@ -257,7 +257,7 @@ fn existing_finished_jobs_are_indexed_when_the_feature_level_rises() {
 #[test]
 fn jobs_accepted_before_quotas_existed_stay_even_if_they_exceed_a_quota() {
     // `REQUIRED_PATHS` is the last feature level before `USER_QUOTAS`.
-    let mut cluster = TestCluster::at_level(feature::REQUIRED_PATHS);
+    let mut cluster = TestCluster::at_level(feature::replay::REQUIRED_PATHS);
     let admin = cluster.admin_actor();
     let owner_scope = QuotaScope::Owner(cluster.admin);
     let mut jobs = Vec::new();
@@ -267,7 +267,7 @@ fn jobs_accepted_before_quotas_existed_stay_even_if_they_exceed_a_quota() {
     cluster.apply_ok(
         Actor::Leader,
         Command::Cluster(ClusterCommand::RaiseFeatureLevel(feature_level_raise(
-            feature::USER_QUOTAS.0,
+            feature::replay::USER_QUOTAS.0,
         ))),
     );
     let owner_usage = |cluster: &TestCluster| {

@@ -186,7 +186,7 @@ fn a_job_runs_where_its_volumes_are_reachable() {
 #[test]
 fn capabilities_are_rejected_below_their_feature_level() {
     // `USER_QUOTAS` is the last feature level before `CAPABILITIES`.
-    let mut cluster = TestCluster::at_level(feature::USER_QUOTAS);
+    let mut cluster = TestCluster::at_level(feature::replay::USER_QUOTAS);
     let node = cluster.join_node("n1", 1, &[]);
     let request_id = cluster.next_request_id();
     let submission = Box::new(cluster.submission(job_needing_secrets()));
@@ -212,7 +212,7 @@ fn capabilities_are_rejected_below_their_feature_level() {
 #[test]
 fn capabilities_of_the_job_data_level_are_rejected_below_it() {
     // `CAPABILITIES` is the last feature level before `JOB_DATA`.
-    let mut cluster = TestCluster::at_level(feature::CAPABILITIES);
+    let mut cluster = TestCluster::at_level(feature::replay::CAPABILITIES);
     for name in ["secrets", "inputs", "packages", "code", "save", "mount.nfs"] {
         let mut compiled = job_needing_secrets();
         compiled.shape.selector.required_capabilities = Some(vec![name.into()]);
@@ -231,7 +231,7 @@ fn capabilities_of_the_job_data_level_are_rejected_below_it() {
 #[test]
 fn python_options_and_conda_are_rejected_below_their_feature_level() {
     // The feature level `IMAGES` has Python packages, but predates their options and conda.
-    let mut cluster = TestCluster::at_level(feature::IMAGES);
+    let mut cluster = TestCluster::at_level(feature::replay::IMAGES);
     for (python, needs_newer_level) in
         [("uv.lock", false), ("uv.lock[gpu]", true), ("environment.yml", true)]
     {

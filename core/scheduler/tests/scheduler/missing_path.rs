@@ -19,7 +19,7 @@ use yard_scheduler::{Cache, SchedulerInputs, WorkBudget, explain, lint, plan};
 const FIRST_TASK_INDEX: TaskIndex = 0;
 const ONE_CPU: u64 = 1;
 /// The last feature level before `REQUIRED_PATHS`.
-const LEVEL_BEFORE_REQUIRED_PATHS: FeatureLevel = feature::NODE_FAULTS;
+const LEVEL_BEFORE_REQUIRED_PATHS: FeatureLevel = feature::replay::NODE_FAULTS;
 const MISSING_WORKDIR_CAUSE: ExitCause = ExitCause::PrepareFailed(PrepareStep::Workdir);
 /// The error number 2 is `ENOENT`.
 const MISSING_PROGRAM_CAUSE: ExitCause = ExitCause::StartFailed(2);

@@ -186,7 +186,7 @@ fn a_full_disk_does_not_cordon_a_node_that_still_has_time_to_report_disk_pressur
 #[test]
 fn an_unreported_full_disk_cordons_the_node() {
     for is_pressure_reported in [true, false] {
-        let mut cluster = TestCluster::at_level(feature::REQUIRED_PATHS);
+        let mut cluster = TestCluster::at_level(feature::replay::REQUIRED_PATHS);
         let node = cluster.join_node("n0", EIGHT_CPUS, NO_GPUS);
         let jobs: Vec<_> = (0..4).map(|_| cluster.submit(single_task_job())).collect();
         let place = |job: &JobId| cluster.place(*job, TaskRange::one(0), &[node]);

@@ -111,8 +111,10 @@ fn repair_keeps_surviving_nodes_that_report_node_lost() {
 #[test]
 fn repairs_and_spares_need_the_recovery_feature_level() {
     // `FILE_SERVERS` is a feature level below `RECOVERY`, which introduced repairs.
-    let (mut cluster, [a, b, c, ..], job, allocation_id) =
-        start_on_three_nodes(TestCluster::at_level(feature::FILE_SERVERS), three_node_gang());
+    let (mut cluster, [a, b, c, ..], job, allocation_id) = start_on_three_nodes(
+        TestCluster::at_level(feature::replay::FILE_SERVERS),
+        three_node_gang(),
+    );
     cluster.report_exited(a, allocation_id, ExitCause::Exited(1));
     cluster.mark_lost(c);
     assert_eq!(stop_grace_ms(&cluster, b), NORMAL_GRACE_MS);
@@ -122,7 +124,7 @@ fn repairs_and_spares_need_the_recovery_feature_level() {
         required_level(&Command::Job(JobCommand::Submit(
             cluster.submission(job_with_spare()).into()
         ))),
-        feature::RECOVERY
+        feature::replay::RECOVERY
     );
 }
 

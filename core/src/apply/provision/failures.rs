@@ -45,8 +45,8 @@ impl State {
             let machine = &self.machines[id];
             // Count the error only once: the reboot, the drain and the deletion of a machine all
             // report it.
-            let is_repeat =
-                machine.reason.as_ref() == Some(reason) && self.feature_level >= feature::BUDGETS;
+            let is_repeat = machine.reason.as_ref() == Some(reason)
+                && self.feature_level >= feature::replay::BUDGETS;
             let error = PoolError {
                 wall_ms: context.wall_ms,
                 machine: machine.name.clone(),
@@ -75,7 +75,7 @@ impl State {
                 *reason == RebootOrRemovalReason::Stopped && machine.ready_at_ms.is_some();
             // If other machines for the same gang became ready, the pool's settings are not at
             // fault.
-            let is_specific_to_this_vm = self.feature_level >= feature::BUDGETS
+            let is_specific_to_this_vm = self.feature_level >= feature::replay::BUDGETS
                 && machine.ready_at_ms.is_none()
                 && self.has_ready_peers(machine);
             if reason.is_machine_fault() && !was_stopped_externally && !is_specific_to_this_vm {

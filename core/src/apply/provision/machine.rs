@@ -84,7 +84,8 @@ impl State {
         let evacuation =
             evacuation.filter(|evacuation| evacuation.number == machine.evacuation_number);
         let unsaved_data = evacuation.and_then(|evacuation| evacuation.unsaved_data.clone());
-        let is_kept_for_data = unsaved_data.is_some() && self.feature_level >= feature::BUDGETS;
+        let is_kept_for_data =
+            unsaved_data.is_some() && self.feature_level >= feature::replay::BUDGETS;
         let machine = self.enter_phase(context, id, MachinePhase::Joined);
         machine.reason = None;
         machine.unsaved_data = unsaved_data;

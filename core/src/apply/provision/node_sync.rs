@@ -186,7 +186,7 @@ impl State {
         let kept_machine =
             old_info.measured_machine.clone().filter(|measured| is_unchanged && measured.id >= id);
         // The field `measured_machine` was added at the same feature level as budgets.
-        let should_record_machine = self.feature_level >= feature::BUDGETS;
+        let should_record_machine = self.feature_level >= feature::replay::BUDGETS;
         let measured_machine = kept_machine.or_else(|| {
             should_record_machine.then(|| measured_machine_record(id, node, context.wall_ms))
         });
@@ -207,7 +207,7 @@ impl State {
         // Every new machine reaches this line, since each becomes the measured machine. Recomputing
         // the pool's node sizes visits all of its nodes, so do that only if the resources changed.
         // Below the feature level `BUDGETS`, always recompute, as older coordinators do.
-        if !is_unchanged || self.feature_level < feature::BUDGETS {
+        if !is_unchanged || self.feature_level < feature::replay::BUDGETS {
             self.recompute_pool_node_sizes(pool_id);
         }
         // This event reaches every agent, so emit it only if the number of GPUs changed.

@@ -77,7 +77,7 @@ impl State {
             errors: old_pool.map(|old_pool| old_pool.errors.clone()).unwrap_or_default(),
             deleted_machine_totals: old_pool
                 .map_or(MachineTime::default(), |old_pool| old_pool.deleted_machine_totals),
-            waste: (self.feature_level >= feature::BUDGETS).then(Waste::default),
+            waste: (self.feature_level >= feature::replay::BUDGETS).then(Waste::default),
             measure_only_after_machine_id: old_pool
                 .and_then(|old_pool| old_pool.measure_only_after_machine_id),
         };

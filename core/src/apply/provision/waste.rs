@@ -250,7 +250,7 @@ impl State {
     fn repeats_failed_preparation(&self, allocation: &Allocation) -> bool {
         let task = allocation.chain.tasks().next();
         let status = task.and_then(|(index, _)| self.jobs[allocation.job].tasks.get(index));
-        self.feature_level >= feature::LARGE_CHECKPOINTS
+        self.feature_level >= feature::replay::LARGE_CHECKPOINTS
             && status
                 .is_some_and(|status| matches!(status.cause, Some(ExitCause::PrepareFailed(_))))
     }

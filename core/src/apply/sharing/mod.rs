@@ -142,7 +142,7 @@ impl State {
         added_usage: &QuotaUsage,
     ) {
         self.quota_table.add(quota_subjects, added_usage);
-        if self.feature_level >= feature::SHARING {
+        if self.feature_level >= feature::replay::SHARING {
             self.sharing.update_cost_rate(quota_subjects, self.now_ms(), |cost_rate| {
                 cost_rate.wrapping_add(fair_share_cost(added_usage))
             });
@@ -156,7 +156,7 @@ impl State {
         released_usage: &QuotaUsage,
     ) {
         self.quota_table.subtract(quota_subjects, released_usage);
-        if self.feature_level >= feature::SHARING {
+        if self.feature_level >= feature::replay::SHARING {
             self.sharing.update_cost_rate(quota_subjects, self.now_ms(), |cost_rate| {
                 cost_rate.wrapping_sub(fair_share_cost(released_usage))
             });
@@ -212,7 +212,7 @@ impl State {
             && !has_spares_or_elastic_size
             && job.allocation_count == 0
             && job.finished_at.is_none()
-            && self.feature_level >= feature::SHARING
+            && self.feature_level >= feature::replay::SHARING
             && self.repairs_of(id).next().is_none()
             && self.preemptions_for(id).next().is_none()
     }

@@ -99,7 +99,7 @@ impl State {
     /// job's holds get the new revision too, since they would otherwise be dropped as outdated.
     pub(in crate::apply) fn increment_revision(&mut self, id: JobId) {
         self.jobs[id].revision += 1;
-        if self.feature_level < feature::GUARANTEES {
+        if self.feature_level < feature::replay::GUARANTEES {
             return;
         }
         let revision = self.jobs[id].revision;

@@ -105,8 +105,8 @@ impl State {
         // The choice of nodes needs time to settle: idle nodes may become available, and replace
         // the busy ones. Until then, the stops of other workspaces' attempts are delayed.
         let settle_ms = ((window.starts_at_ms - context.now_ms) / 2).min(RESERVATION_SETTLE_MS_MAX);
-        let settles_at_ms =
-            (self.feature_level >= feature::GUARANTEES).then(|| context.now_plus_ms(settle_ms));
+        let settles_at_ms = (self.feature_level >= feature::replay::GUARANTEES)
+            .then(|| context.now_plus_ms(settle_ms));
         let mut reservation = Reservation { request, window, nodes: Vec::new(), settles_at_ms };
         self.fill_reservation(&mut reservation);
         reservation
@@ -223,7 +223,7 @@ impl State {
     /// Schedules a review for the time at which an attempt must be stopped for a reservation.
     /// Called when the attempt is new, or has a new time limit.
     pub(in crate::apply) fn schedule_stop_for_reservations(&mut self, id: AllocationId) {
-        if self.feature_level < feature::GUARANTEES {
+        if self.feature_level < feature::replay::GUARANTEES {
             return;
         }
         let allocation = &self.allocations[id];

@@ -37,7 +37,7 @@ impl State {
     fn is_reservation_conflict(&self, window: ReservationWindow, id: AllocationId) -> bool {
         let allocation = &self.allocations[id];
         let job = &self.jobs[allocation.job];
-        let ends_at_ms = if self.feature_level >= feature::GUARANTEES {
+        let ends_at_ms = if self.feature_level >= feature::replay::GUARANTEES {
             allocation.release_at_ms(&job.compiled)
         } else {
             let time_limit_ms = job.compiled.time_limit_ms.unwrap_or(u64::MAX);
@@ -59,7 +59,7 @@ impl State {
         now_ms: u64,
     ) -> u64 {
         let starts_at_ms = reservation.window.starts_at_ms;
-        if self.feature_level < feature::GUARANTEES || mutant!("reservation_stops_late") {
+        if self.feature_level < feature::replay::GUARANTEES || mutant!("reservation_stops_late") {
             return starts_at_ms;
         }
         let settles_at_ms = reservation.settles_at_ms.unwrap_or(0);
@@ -78,7 +78,7 @@ impl State {
     /// stopped now, if nodes with a lower [`NodeCost`] are available.
     pub(super) fn update_reserved_nodes(&self, now_ms: u64, reservation: &mut Reservation) {
         let has_new_nodes = self.fill_reservation(reservation);
-        if self.feature_level < feature::GUARANTEES {
+        if self.feature_level < feature::replay::GUARANTEES {
             return;
         }
         if has_new_nodes {
@@ -161,7 +161,7 @@ impl State {
         let mut promises = self.sharing.promises().iter();
         let preemptions = self.sharing.preemptions.iter();
         let mut freed_assignments = preemptions.flat_map(|(_, preemption)| &preemption.assignments);
-        let is_promised = self.feature_level >= feature::GUARANTEES
+        let is_promised = self.feature_level >= feature::replay::GUARANTEES
             && (promises.any(|promise| promise.is_firm && promise.includes(node))
                 || freed_assignments.any(|assignment| assignment.node == node));
         let mut cost = NodeCost { is_promised, ..NodeCost::default() };

@@ -40,7 +40,7 @@ fn is_blocked(job: &Job, now_ms: u64) -> bool {
 impl State {
     /// Pauses a job's waiting time when the job is blocked, and resumes it afterwards.
     pub(in crate::apply) fn update_wait_clock(&mut self, id: JobId) {
-        if self.feature_level < feature::GUARANTEES {
+        if self.feature_level < feature::replay::GUARANTEES {
             return;
         }
         let now_ms = self.now_ms();
@@ -69,7 +69,7 @@ impl State {
 
     /// Puts a job behind all jobs that are waiting now.
     pub(in crate::apply) fn move_to_back_of_queue(&mut self, id: JobId) {
-        if self.feature_level < feature::GUARANTEES {
+        if self.feature_level < feature::replay::GUARANTEES {
             return;
         }
         let now_ms = self.now_ms();
@@ -97,7 +97,8 @@ impl State {
         cause: ExitCause,
         runtime_ms: u64,
     ) -> bool {
-        let is_counted = self.feature_level >= feature::GUARANTEES && cause.fault() == Fault::User;
+        let is_counted =
+            self.feature_level >= feature::replay::GUARANTEES && cause.fault() == Fault::User;
         let time_limit_ms = self.jobs[id].compiled.time_limit_ms.filter(|_| is_counted);
         let Some(time_limit_ms) = time_limit_ms else { return false };
         let clock = self.jobs[id].wait_clock_mut();

@@ -234,7 +234,7 @@ fn check_finished_jobs(state: &State, checker: &mut Checker) {
 /// `State::evictable_jobs` holds exactly the finished jobs that no job depends on. Below the
 /// feature level `USER_QUOTAS`, it is empty.
 fn check_evictable_jobs(state: &State, checker: &mut Checker) {
-    let is_index_enabled = state.feature_level >= feature::USER_QUOTAS;
+    let is_index_enabled = state.feature_level >= feature::replay::USER_QUOTAS;
     let dependencies: BTreeSet<JobId> = state.dependents.iter().map(|((id, _), ())| *id).collect();
     let evictable_jobs =
         state.jobs.iter().filter(|(id, _)| is_index_enabled && !dependencies.contains(id));

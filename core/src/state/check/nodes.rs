@@ -160,7 +160,8 @@ fn check_pools(state: &State, checker: &mut Checker) {
         for (amounts, devices) in &resources {
             NodeSize::add_node(&mut node_sizes, amounts, devices);
         }
-        let node_sizes = (state.feature_level >= feature::NODE_FAULTS).then_some(node_sizes);
+        let node_sizes =
+            (state.feature_level >= feature::replay::NODE_FAULTS).then_some(node_sizes);
         checker.require_eq(
             Rule::Pools,
             || format!("pool {id}, sizes"),

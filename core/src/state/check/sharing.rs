@@ -23,7 +23,7 @@ pub(super) fn check(state: &State, checker: &mut Checker) {
     }
     // Below the feature level `SHARING`, the accounts record no costs.
     recomputed_costs
-        .retain(|_, cost_rate| *cost_rate > 0 && state.feature_level >= feature::SHARING);
+        .retain(|_, cost_rate| *cost_rate > 0 && state.feature_level >= feature::replay::SHARING);
     let stored_costs = sharing.accounts.iter().map(|(key, account)| (*key, account.cost_rate));
     let stored_costs: BTreeMap<_, _> =
         stored_costs.filter(|(_, cost_rate)| *cost_rate > 0).collect();

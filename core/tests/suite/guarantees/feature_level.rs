@@ -5,13 +5,14 @@ use super::*;
 use yard_core::state::State;
 
 fn raise_level(cluster: &mut TestCluster) {
-    let raise = ClusterCommand::RaiseFeatureLevel(feature_level_raise(feature::GUARANTEES.0));
+    let raise =
+        ClusterCommand::RaiseFeatureLevel(feature_level_raise(feature::replay::GUARANTEES.0));
     cluster.apply_ok(Actor::Leader, Command::Cluster(raise));
 }
 
 #[test]
 fn the_new_commands_are_refused_until_the_level_is_raised() {
-    let mut cluster = TestCluster::at_level(feature::AUTO_RESUME);
+    let mut cluster = TestCluster::at_level(feature::replay::AUTO_RESUME);
     let admin = cluster.admin_actor();
     let workspace = cluster.workspace;
     let node = cluster.join_node("a", NODE_CPU_COUNT, NO_GPUS);
@@ -48,8 +49,8 @@ fn the_new_commands_are_refused_until_the_level_is_raised() {
     ];
     let slow_job = CompiledJob { slow_preparation_marker: Some(true), ..single_task_job() };
     let too_low = Rejection::FeatureLevelTooLow {
-        required: feature::GUARANTEES,
-        current: feature::AUTO_RESUME,
+        required: feature::replay::GUARANTEES,
+        current: feature::replay::AUTO_RESUME,
     };
     for (actor, command) in commands.clone() {
         assert_eq!(cluster.apply_refused(actor, command.clone()), too_low, "{command:?}");
@@ -64,7 +65,7 @@ fn the_new_commands_are_refused_until_the_level_is_raised() {
 
 #[test]
 fn old_commands_store_no_new_fields_below_the_level() {
-    let mut cluster = TestCluster::at_level(feature::AUTO_RESUME);
+    let mut cluster = TestCluster::at_level(feature::replay::AUTO_RESUME);
     let ann = add_workspace_user(&mut cluster, "ann", Role::User);
     let node = cluster.join_node("a", NODE_CPU_COUNT, &["h100"; 4]);
     let held_job = cluster.submit_as(ann, single_task_job());
@@ -95,7 +96,7 @@ fn old_commands_store_no_new_fields_below_the_level() {
 
 #[test]
 fn a_job_that_was_held_before_the_upgrade_has_not_waited() {
-    let mut cluster = TestCluster::at_level(feature::AUTO_RESUME);
+    let mut cluster = TestCluster::at_level(feature::replay::AUTO_RESUME);
     let held_job = cluster.submit(CompiledJob { starts_held: true, ..single_task_job() });
     let queued_job = cluster.submit(single_task_job());
     let submitted_at_ms = cluster.now_ms;

@@ -143,7 +143,7 @@ fn a_job_that_ends_in_time_is_not_stopped() {
 
 #[test]
 fn below_the_guarantees_feature_level_a_job_is_stopped_only_when_the_reservation_starts() {
-    let level_before_guarantees = feature::AUTO_RESUME;
+    let level_before_guarantees = feature::replay::AUTO_RESUME;
     let mut cluster = TestCluster::at_level(level_before_guarantees);
     let node = cluster.join_node("a", NODE_CPU_COUNT, NO_GPUS);
     let allocation = start_new_job(&mut cluster, single_task_job(), node);

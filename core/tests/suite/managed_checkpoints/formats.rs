@@ -38,7 +38,7 @@ impl Training {
 
 #[test]
 fn a_checkpoint_that_fails_twice_gives_way_to_the_previous_save() {
-    let mut training = Training::with_format(feature::SNAPSHOTS, &[A]);
+    let mut training = Training::with_format(feature::replay::SNAPSHOTS, &[A]);
     [10, 20, 30].into_iter().for_each(|step| training.save_durable(step));
     // The second copy of step 30 is not durable, so the first is kept too.
     training.report_late_files(A, 30);
@@ -63,7 +63,7 @@ fn a_checkpoint_that_fails_twice_gives_way_to_the_previous_save() {
 #[test]
 fn a_failure_after_a_report_or_at_an_earlier_level_causes_no_fallback() {
     for (level, has_reported) in
-        [(feature::SNAPSHOTS, true), (feature::SURVIVING_CHECKPOINTS, false)]
+        [(feature::replay::SNAPSHOTS, true), (feature::replay::SURVIVING_CHECKPOINTS, false)]
     {
         let mut training = Training::with_format(level, &[A]);
         [10, 20].into_iter().for_each(|step| training.save_durable(step));
@@ -79,9 +79,9 @@ fn a_failure_after_a_report_or_at_an_earlier_level_causes_no_fallback() {
 #[test]
 fn the_highest_checkpoint_is_kept_if_the_steps_start_over() {
     for (level, first_step, expected) in [
-        (feature::SNAPSHOTS, 10, "30:durable 20:durable 10:durable 100:durable"),
-        (feature::SNAPSHOTS, 100, "120:durable 110:durable 100:durable"),
-        (feature::SURVIVING_CHECKPOINTS, 10, "30:durable 20:durable 10:durable"),
+        (feature::replay::SNAPSHOTS, 10, "30:durable 20:durable 10:durable 100:durable"),
+        (feature::replay::SNAPSHOTS, 100, "120:durable 110:durable 100:durable"),
+        (feature::replay::SURVIVING_CHECKPOINTS, 10, "30:durable 20:durable 10:durable"),
     ] {
         let mut training = Training::with_format(level, &[A]);
         training.save_durable(100);
@@ -93,7 +93,7 @@ fn the_highest_checkpoint_is_kept_if_the_steps_start_over() {
 
 #[test]
 fn late_files_cause_a_new_copy_that_replaces_only_the_earlier_one() {
-    let mut training = Training::with_format(feature::SNAPSHOTS, &[A, B]);
+    let mut training = Training::with_format(feature::replay::SNAPSHOTS, &[A, B]);
     [10, 20, 30].into_iter().for_each(|step| training.save_durable(step));
     training.report_late_files(B, 20);
     training.report_late_files(C, 30);
@@ -109,7 +109,7 @@ fn late_files_cause_a_new_copy_that_replaces_only_the_earlier_one() {
 
 #[test]
 fn the_other_nodes_get_the_steps_that_the_first_node_keeps() {
-    let mut training = Training::with_format(feature::SNAPSHOTS, &[A, B]);
+    let mut training = Training::with_format(feature::replay::SNAPSHOTS, &[A, B]);
     training.report_step(40);
     let too_many_steps = vec![1; KEPT_STEPS_MAX + 1];
     for (node, steps) in [(A, vec![30, 10]), (B, vec![30]), (A, too_many_steps)] {

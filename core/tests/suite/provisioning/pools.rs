@@ -8,7 +8,7 @@ use yard_core::limits::*;
 #[test]
 fn provisioning_is_refused_below_its_feature_level() {
     // `RESULTS` is the last level before `PROVISIONING`.
-    let mut cluster = TestCluster::at_level(feature::RESULTS);
+    let mut cluster = TestCluster::at_level(feature::replay::RESULTS);
     let node = cluster.join_node("a", NODE_CPU_COUNT, NO_GPUS);
     let add_service =
         ProvisionCommand::AddService { name: "c".into(), kind: ServiceKind::Provider };

@@ -165,7 +165,7 @@ fn machine_time_during_an_outage_is_charged_and_the_order_time_is_unchanged() {
 
 #[test]
 fn total_cost_includes_machine_time_from_before_the_feature_level_of_budgets() {
-    let level_before_budgets = feature::TASK_DEADLINES;
+    let level_before_budgets = feature::replay::TASK_DEADLINES;
     let mut cluster = TestCluster::at_level(level_before_budgets);
     let provider = cluster.add_provider("cloud");
     let pool = cluster.add_managed_pool("gpu", default_provisioning_settings(provider));
@@ -175,7 +175,7 @@ fn total_cost_includes_machine_time_from_before_the_feature_level_of_budgets() {
     cloud.cluster.advance_time(10 * MINUTE_MS);
     cloud.force_delete(machine_to_delete, RebootOrRemovalReason::Operator);
     assert_eq!(cloud.cluster.state.spending, Spending::default());
-    let raise = ClusterCommand::RaiseFeatureLevel(feature_level_raise(feature::BUDGETS.0));
+    let raise = ClusterCommand::RaiseFeatureLevel(feature_level_raise(feature::replay::BUDGETS.0));
     cloud.cluster.apply_ok(Actor::Leader, Command::Cluster(raise));
     cloud.cluster.advance_time(5 * MINUTE_MS);
     assert_eq!(total_cost_micros(&cloud), 25 * MINUTE_COST_MICROS);

@@ -18,7 +18,7 @@ fn an_unknown_vm_is_deleted_only_if_it_was_reported_and_has_a_generated_name() {
         |name: &str| Command::Provision(ProvisionCommand::DeleteUnknownVm(provider, name.into()));
     let name = generate_machine_name("gpu", 7);
     // This command was introduced at the same feature level as budgets.
-    assert_eq!(required_level(&delete_command(&name)), feature::BUDGETS);
+    assert_eq!(required_level(&delete_command(&name)), feature::replay::BUDGETS);
     assert!(
         cloud
             .apply_refused_with_message(delete_command(&name))

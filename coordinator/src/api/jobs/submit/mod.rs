@@ -472,14 +472,8 @@ impl Api {
         let wall_ms = self.env.wall_ms();
         let packages_sha256 = parsed.packages_sha256;
         let level = state.feature_level;
-        let context = CompileContext {
-            pool,
-            wall_ms,
-            array_rows,
-            sources,
-            cache_account,
-            packages_sha256,
-        };
+        let context =
+            CompileContext { pool, wall_ms, array_rows, sources, cache_account, packages_sha256 };
         let mut compiled = compile(spec, &context).restricted_to_level(level);
         compiled.owner_secrets = owner_secrets;
         compiled.retry_of = retried_array::resolve(view, workspace, spec, &compiled)?;
