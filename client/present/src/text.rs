@@ -285,6 +285,7 @@ pub(crate) fn responsible_party_for(reader: Reader, cause: &v1::ExitCause) -> &'
     match v1::Fault::try_from(cause.fault) {
         Ok(v1::Fault::None) => "none: the job succeeded",
         Ok(v1::Fault::User) => match ExitCause::try_from(cause) {
+            Ok(ExitCause::WritesLost) => "the storage's: it did not accept all of the job's writes",
             Ok(ExitCause::PrepareFailed(PrepareStep::ImageRefused)) => reader.choose(
                 "yours: the image does not exist, is not accessible, or cannot run this job",
                 "the job's: the image does not exist, is not accessible, or cannot run this job",
