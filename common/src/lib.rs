@@ -14,9 +14,7 @@
 //! - `capability`: the capabilities of agents, and the version that introduced each
 //! - `condition`: health conditions of nodes and GPUs, and the work that they block
 //! - `reason`, `cause`: why a task waits, and why an attempt ended; closed sets that users rely on
-//! - `decode`: decoding of text files as editors and spreadsheets save them
-//! - `csv`: the CSV parser for parameter files and manifests
-//! - `item_manifest`: the files that list the items of a batch scoring job
+//! - `decode`, `csv`, `json`, `item_manifest`: the readers of users' files, from `yard-text`
 //! - `egress`: the networks that a pool's jobs may reach
 //! - `environment`: the table of environment variables, and the reference page generated from it
 //! - `heartbeat`: the heartbeat interval and the lease that suit the size of a cluster
@@ -36,15 +34,12 @@ pub mod cause;
 pub mod checkpoint_name;
 pub mod code;
 pub mod condition;
-mod csv;
-pub mod decode;
 pub mod egress;
 pub mod environment;
 pub mod gpu;
 pub mod heartbeat;
 pub mod id;
 pub mod image;
-pub mod item_manifest;
 pub mod limits;
 #[doc(hidden)]
 pub mod log_labels;
@@ -59,3 +54,4 @@ pub use cause::ExitCause;
 pub use code::ErrorCode;
 pub use reason::PendingReason;
 pub use spec::time::{format_duration, format_rounded_duration};
+pub use yard_text::{csv, decode, item_manifest, json};

@@ -76,7 +76,8 @@ const LAYERS: [(&str, &[&str]); 21] = [
 const TEST_ATTRIBUTES_LAYER: &str = "integration/attributes";
 /// The only third-party packages that the crates without I/O may use. Adding one is a design
 /// decision.
-const PURE_CRATE_PACKAGES: [(&str, &[&str]); 5] = [
+const PURE_CRATE_PACKAGES: [(&str, &[&str]); 6] = [
+    ("common/text", &["csv-core", "encoding_rs", "serde_core", "serde_json"]),
     ("core/table", &["minicbor"]),
     ("core/autoscaler", &["proptest"]),
     (
@@ -86,6 +87,7 @@ const PURE_CRATE_PACKAGES: [(&str, &[&str]); 5] = [
             "minicbor",
             "regex-lite",
             "saphyr-parser",
+            "serde_json",
             "strsim",
             "thiserror",
             "proptest",

@@ -1,6 +1,6 @@
 //! The stage for a batch worker without `batch.output` (docs/adr/experiments.md). For as long as
 //! the assignment exists, the agent stores and fetches the worker's data on request. The protocol
-//! is described in `agent/base/src/helper/batch/agent_client.rs`.
+//! is described in `agent/helper/src/batch/agent_client.rs`.
 //!
 //! **Invariant.** A request names no path on the node. The agent reads only the worker's output
 //! `results` and its *outbox*, the directory with the files to store. It reads them as the job's

@@ -27,8 +27,7 @@ pub fn read(path: &Path, bytes_max: usize) -> Result<Vec<u8>, Error> {
 /// If the bytes are not text.
 pub fn decode_text(bytes: &[u8], name: &str) -> Result<String, Error> {
     let invalid_text_error = |TextDecodeError { line, column, message, fix }| {
-        let position = if line == 0 { String::new() } else { format!(":{line}:{column}") };
-        Error::invalid(format!("{name}{position}: {message}"), fix)
+        Error::invalid(format!("{name}:{line}:{column}: {message}"), fix)
     };
     decode::to_text(bytes).map(Cow::into_owned).map_err(invalid_text_error)
 }

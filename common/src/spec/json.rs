@@ -1,17 +1,20 @@
-//! JSON: a parser that produces the syntax tree of [`super::tree`], and the value type that is used
-//! to write a job's canonical form.
+//! JSON: its conversion to the syntax tree of [`super::tree`], and the value type that is used to
+//! write a job's canonical form.
 //!
 //! YAML parsers accept most JSON, but not surrogate escapes or tabs. A job is stored in its
-//! canonical form, which must always be readable, so JSON has its own parser.
+//! canonical form, which must always be readable, so JSON is not read as YAML.
 
 use super::problem::{Issue, Problems};
 use super::tree::{
     Key, Location, Node, Origin, Style, Value, duplicate_key_problem, issue_to_problem,
 };
 use crate::ErrorCode;
+use crate::json::{self, Part};
 use crate::limits::{JOB_FILE_DEPTH_MAX, JOB_FILE_SYNTAX_NODES_MAX};
 use std::collections::BTreeSet;
 use std::fmt;
+
+const JSON_FIX: &str = "correct the JSON at this position; keys and strings need double quotes";
 
 /// A JSON value for output. Keys keep their order.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -78,8 +81,7 @@ fn write_string(f: &mut fmt::Formatter<'_>, text: &str) -> fmt::Result {
 
 /// Parses strict JSON. Parsing stops at the first syntax error, which is added to `problems`.
 pub(crate) fn parse_json(text: &str, problems: &mut Problems) -> Option<Node> {
-    let is_lenient = false;
-    parse(text, is_lenient, problems)
+    parse(text, text, problems)
 }
 
 /// Skips the leading whitespace and comments.
@@ -102,302 +104,146 @@ fn comment_length(text: &str) -> Option<usize> {
 
 /// Parses hand-written JSON, which may have comments and trailing commas.
 pub(crate) fn parse_lenient_json(text: &str, problems: &mut Problems) -> Option<Node> {
-    let is_lenient = true;
-    parse(text, is_lenient, problems)
+    parse(text, &blank_comments_and_trailing_commas(text), problems)
 }
 
-fn parse(text: &str, is_lenient: bool, problems: &mut Problems) -> Option<Node> {
-    let mut parser = Parser {
-        text,
-        is_lenient,
-        position: 0,
-        line: 1,
-        column_cache: ColumnCache { position: 0, preceding_chars: 0 },
-        node_count: 0,
-        problems,
+/// Replaces comments and trailing commas by spaces, byte for byte. Comments also start with `#`,
+/// since users know those from YAML.
+fn blank_comments_and_trailing_commas(text: &str) -> String {
+    let mut bytes = text.as_bytes().to_vec();
+    let mut previous_token = '[';
+    let mut comma_after_value = None;
+    let mut rest = text;
+    while let Some(first) = rest.chars().next() {
+        let start = text.len() - rest.len();
+        let len = match first {
+            '#' => Some(rest.find('\n').unwrap_or(rest.len())),
+            '/' => comment_length(rest),
+            '"' => json::string_len(rest),
+            _ => Some(first.len_utf8()),
+        };
+        // The parser reports the syntax error.
+        let Some(len) = len else { break };
+        if matches!(first, '#' | '/') {
+            bytes[start..start + len].fill(b' ');
+        } else if !first.is_whitespace() {
+            if let (Some(comma), ']' | '}') = (comma_after_value, first) {
+                bytes[comma] = b' ';
+            }
+            let follows_value = !matches!(previous_token, '[' | '{');
+            comma_after_value = (first == ',' && follows_value).then_some(start);
+            previous_token = first;
+        }
+        rest = &rest[len..];
+    }
+    String::from_utf8(bytes).expect("only whole characters are replaced")
+}
+
+/// Parses `standard`, which is `source` as standard JSON, with the same byte offsets.
+fn parse(source: &str, standard: &str, problems: &mut Problems) -> Option<Node> {
+    let location = Location { line: 1, column: 1, origin: Origin::File };
+    let mut builder =
+        TreeBuilder { source, standard, offset: 0, location, node_count: 0, problems };
+    let root = match json::validate(standard) {
+        Ok(()) => builder.build_node(standard.trim(), /* depth */ 0),
+        Err(error) => {
+            let lines_before = standard.split_inclusive('\n').take(error.line() - 1);
+            let end = lines_before.map(str::len).sum::<usize>() + error.column();
+            // The column is that of the last byte that the parser has read.
+            let offset = if error.is_eof() { end } else { end.saturating_sub(1) };
+            builder.move_to(source.floor_char_boundary(offset));
+            Err(library_issue(&error))
+        }
     };
-    let root_depth = 0;
-    let result = parser.parse_value(root_depth).and_then(|node| {
-        parser.skip_space_and_comments();
-        if parser.position == text.len() {
-            Ok(node)
-        } else {
-            Err("unexpected text after the JSON value".into())
-        }
-    });
-    match result {
-        Ok(node) => Some(node),
-        Err(ParseError { code, message }) => {
-            let location = parser.location();
-            let issue = Issue::new(code, message, "correct the JSON at this position");
-            let no_field = String::new();
-            let no_value = String::new();
-            parser.problems.push(issue_to_problem(issue, location, no_field, no_value));
-            None
-        }
-    }
+    let report = |issue| {
+        let (no_field, no_value) = (String::new(), String::new());
+        builder.problems.push(issue_to_problem(issue, builder.location, no_field, no_value));
+    };
+    root.map_err(report).ok()
 }
 
-struct ParseError {
-    code: ErrorCode,
-    message: String,
+/// The library's message, without the position, which a problem has separately.
+fn library_issue(error: &serde_json::Error) -> Issue {
+    let position = format!(" at line {} column {}", error.line(), error.column());
+    let message = format!("invalid JSON: {}", error.to_string().trim_end_matches(&position));
+    Issue::new(ErrorCode::Syntax, message, JSON_FIX)
 }
 
-impl From<&str> for ParseError {
-    fn from(message: &str) -> ParseError {
-        ParseError { code: ErrorCode::Syntax, message: message.into() }
-    }
-}
-
-struct Parser<'a> {
-    text: &'a str,
-    /// Whether comments and trailing commas are allowed.
-    is_lenient: bool,
-    /// The byte offset of the next unread byte.
-    position: usize,
-    line: u32,
-    column_cache: ColumnCache,
+/// Builds the syntax tree of valid JSON. After an error, `location` is that of its cause.
+struct TreeBuilder<'a> {
+    source: &'a str,
+    standard: &'a str,
+    /// The byte offset of `location`. It only grows, so that locating all nodes takes linear time.
+    offset: usize,
+    location: Location,
     node_count: usize,
     problems: &'a mut Problems,
 }
 
-/// The last position on the current line whose column is known.
-#[derive(Clone, Copy)]
-struct ColumnCache {
-    /// The byte offset in the text.
-    position: usize,
-    /// The number of characters before that offset on its line.
-    preceding_chars: u32,
-}
-
-impl Parser<'_> {
-    /// The location of the next byte. The column is counted from the last cached location, so that
-    /// a file with one long line takes linear time.
-    fn location(&mut self) -> Location {
-        let cache = self.column_cache;
-        let preceding_chars =
-            cache.preceding_chars + self.text[cache.position..self.position].chars().count() as u32;
-        self.column_cache = ColumnCache { position: self.position, preceding_chars };
-        Location { line: self.line, column: preceding_chars + 1, origin: Origin::File }
-    }
-
-    fn peek(&self) -> Option<u8> {
-        self.text.as_bytes().get(self.position).copied()
-    }
-
-    fn skip_space_and_comments(&mut self) {
-        loop {
-            let end = match self.peek() {
-                Some(b' ' | b'\t' | b'\r' | b'\n') => self.position + 1,
-                _ if self.is_lenient => self.comment_end(),
-                _ => return,
-            };
-            if end == self.position {
-                return;
-            }
-            for position in self.position..end {
-                if self.text.as_bytes()[position] == b'\n' {
-                    self.line += 1;
-                    self.column_cache = ColumnCache { position: position + 1, preceding_chars: 0 };
-                }
-            }
-            self.position = end;
+impl TreeBuilder<'_> {
+    fn move_to(&mut self, offset: usize) -> Location {
+        for character in self.source[self.offset..offset].chars() {
+            let Location { line, column, .. } = &mut self.location;
+            (*line, *column) =
+                if character == '\n' { (*line + 1, 1) } else { (*line, *column + 1) };
         }
+        self.offset = offset;
+        self.location.clone()
     }
 
-    /// The byte offset at which the comment at the current position ends; the current position if
-    /// no comment starts there.
-    fn comment_end(&self) -> usize {
-        let rest = &self.text[self.position..];
-        // Also accept YAML's `#` comments, since users know them from job files.
-        let yaml_comment_length =
-            || rest.starts_with('#').then(|| rest.find('\n').unwrap_or(rest.len()));
-        self.position + comment_length(rest).or_else(yaml_comment_length).unwrap_or(0)
-    }
-
-    /// Skips whitespace and any allowed comments, and consumes the next byte if it is `byte`.
-    /// Returns whether it did.
-    fn consume(&mut self, byte: u8) -> bool {
-        self.skip_space_and_comments();
-        let is_match = self.peek() == Some(byte);
-        self.position += usize::from(is_match);
-        is_match
-    }
-
-    /// Parses a value recursively, at most [`JOB_FILE_DEPTH_MAX`] levels deep.
-    fn parse_value(&mut self, depth: usize) -> Result<Node, ParseError> {
-        self.skip_space_and_comments();
-        let location = self.location();
+    /// Converts `text`, a slice of `standard`, at most [`JOB_FILE_DEPTH_MAX`] levels deep.
+    fn build_node(&mut self, text: &str, depth: usize) -> Result<Node, Issue> {
+        let at = self.move_to(json::offset_in(self.standard, text));
         self.node_count += 1;
         if self.node_count > JOB_FILE_SYNTAX_NODES_MAX || depth > JOB_FILE_DEPTH_MAX {
             let message = format!(
                 "more than {JOB_FILE_SYNTAX_NODES_MAX} values or {JOB_FILE_DEPTH_MAX} levels"
             );
-            return Err(ParseError { code: ErrorCode::FileTooLarge, message });
+            let fix = "move the data into separate files";
+            return Err(Issue::new(ErrorCode::FileTooLarge, message, fix));
         }
-        let value = match self.peek() {
-            Some(b'{') => self.parse_map(depth)?,
-            Some(b'[') => self.parse_list(depth)?,
-            Some(b'"') => Value::Scalar(self.parse_string()?, Style::Quoted),
-            Some(b'-' | b'0'..=b'9' | b'a'..=b'z' | b'A'..=b'Z') => {
-                Value::Scalar(self.parse_literal()?, Style::Plain)
+        let parts = || json::parse_top_level_parts(text).expect("the whole text is valid");
+        let value = match text.as_bytes() {
+            [b'{', ..] => Value::Map(self.build_entries(&parts(), depth)?),
+            [b'[', ..] => {
+                let items = parts().into_iter().map(|part| self.build_node(part.value, depth + 1));
+                Value::List(items.collect::<Result<_, _>>()?)
             }
-            _ => return Err("a value is expected here".into()),
+            [b'"', ..] => Value::Scalar(unquote(text)?, Style::Quoted),
+            b"NaN" | b"Infinity" | b"-Infinity" => {
+                let word = text.to_lowercase().replace("infinity", "inf");
+                let message = format!("{text} is not valid JSON; write \"{word}\"");
+                return Err(Issue::new(ErrorCode::Syntax, message, JSON_FIX));
+            }
+            _ => Value::Scalar(text.into(), Style::Plain),
         };
-        Ok(Node { value, at: location })
+        Ok(Node { value, at })
     }
 
-    fn parse_list(&mut self, depth: usize) -> Result<Value, ParseError> {
-        // Skip the opening bracket.
-        self.position += 1;
-        let mut items = Vec::new();
-        if self.consume(b']') {
-            return Ok(Value::List(items));
-        }
-        loop {
-            // Lenient JSON allows a trailing comma.
-            if self.is_lenient && !items.is_empty() && self.consume(b']') {
-                return Ok(Value::List(items));
-            }
-            items.push(self.parse_value(depth + 1)?);
-            if self.consume(b']') {
-                return Ok(Value::List(items));
-            }
-            if !self.consume(b',') {
-                return Err("a comma or ] is expected here".into());
-            }
-        }
-    }
-
-    fn parse_map(&mut self, depth: usize) -> Result<Value, ParseError> {
-        // Skip the opening brace.
-        self.position += 1;
+    fn build_entries(
+        &mut self,
+        parts: &[Part<'_>],
+        depth: usize,
+    ) -> Result<Vec<(Key, Node)>, Issue> {
         let mut entries = Vec::new();
         let mut seen_keys = BTreeSet::new();
-        if self.consume(b'}') {
-            return Ok(Value::Map(entries));
-        }
-        loop {
-            // Lenient JSON allows a trailing comma.
-            if self.is_lenient && !entries.is_empty() && self.consume(b'}') {
-                return Ok(Value::Map(entries));
-            }
-            self.skip_space_and_comments();
-            let location = self.location();
-            if self.peek() != Some(b'"') {
-                return Err("a key in double quotes is expected here".into());
-            }
-            let key = Key { text: self.parse_string()?, at: location };
-            if !self.consume(b':') {
-                return Err("a colon is expected here".into());
-            }
-            let node = self.parse_value(depth + 1)?;
+        for part in parts {
+            let at = self.move_to(json::offset_in(self.standard, part.key));
+            let key = Key { text: unquote(part.key)?, at };
+            let node = self.build_node(part.value, depth + 1)?;
             if seen_keys.insert(key.text.clone()) {
                 entries.push((key, node));
             } else {
                 let field = super::problem::escaped_excerpt(&key.text);
                 self.problems.push(duplicate_key_problem(key.at, field, &node));
             }
-            if self.consume(b'}') {
-                return Ok(Value::Map(entries));
-            }
-            if !self.consume(b',') {
-                return Err("a comma or } is expected here".into());
-            }
         }
-    }
-
-    /// Parses a number, `true`, `false` or `null`.
-    fn parse_literal(&mut self) -> Result<String, ParseError> {
-        let rest = &self.text[self.position..];
-        let end = rest
-            .find(|c: char| !c.is_ascii_alphanumeric() && !matches!(c, '-' | '+' | '.'))
-            .unwrap_or(rest.len());
-        let word = &rest[..end];
-        // Python's `json` module writes these words.
-        if matches!(word, "NaN" | "Infinity" | "-Infinity") {
-            let text = word.to_lowercase().replace("infinity", "inf");
-            let message = format!("{word} is not valid JSON; write \"{text}\"");
-            return Err(ParseError { code: ErrorCode::Syntax, message });
-        }
-        if !matches!(word, "true" | "false" | "null") && !is_number(word) {
-            return Err("this is not a number, true, false or null; a string needs quotes".into());
-        }
-        self.position += end;
-        Ok(word.to_string())
-    }
-
-    fn parse_string(&mut self) -> Result<String, ParseError> {
-        // Skip the opening quote.
-        self.position += 1;
-        let mut string = String::new();
-        loop {
-            let rest = &self.text[self.position..];
-            let end = rest.find(['"', '\\', '\n']).ok_or("the string has no closing quote")?;
-            string.push_str(&rest[..end]);
-            self.position += end;
-            match rest.as_bytes()[end] {
-                b'"' => {
-                    self.position += 1;
-                    return Ok(string);
-                }
-                b'\\' => string.push(self.parse_escape()?),
-                _ => return Err("the string has no closing quote on its line".into()),
-            }
-        }
-    }
-
-    fn parse_escape(&mut self) -> Result<char, ParseError> {
-        let escape_letter = self.text.as_bytes().get(self.position + 1).copied();
-        let unescaped = match escape_letter {
-            Some(b'n') => '\n',
-            Some(b't') => '\t',
-            Some(b'r') => '\r',
-            Some(b'b') => '\u{8}',
-            Some(b'f') => '\u{c}',
-            Some(byte @ (b'"' | b'\\' | b'/')) => byte.into(),
-            Some(b'u') => return self.parse_unicode_escape(),
-            _ => return Err("invalid escape sequence".into()),
-        };
-        self.position += 2;
-        Ok(unescaped)
-    }
-
-    /// Parses `\uXXXX`, or a surrogate pair of two such escapes.
-    fn parse_unicode_escape(&mut self) -> Result<char, ParseError> {
-        let mut parse_code_unit = || -> Result<u32, ParseError> {
-            // An escape has six bytes: `\u` and four hexadecimal digits.
-            let digits = self.text.get(self.position + 2..self.position + 6);
-            let is_hex = |text: &&str| text.bytes().all(|byte| byte.is_ascii_hexdigit());
-            let is_escape = self.text[self.position..].starts_with("\\u");
-            let digits =
-                digits.filter(|digits| is_escape && is_hex(digits)).ok_or("invalid \\u escape")?;
-            self.position += 6;
-            u32::from_str_radix(digits, 16).map_err(|_| "invalid \\u escape".into())
-        };
-        let mut code_point = parse_code_unit()?;
-        if (0xd800..0xdc00).contains(&code_point) {
-            let low_surrogate = parse_code_unit()?;
-            if !(0xdc00..0xe000).contains(&low_surrogate) {
-                return Err("half of a surrogate pair".into());
-            }
-            code_point = 0x10000 + ((code_point - 0xd800) << 10) + (low_surrogate - 0xdc00);
-        }
-        char::from_u32(code_point).ok_or_else(|| "half of a surrogate pair".into())
+        Ok(entries)
     }
 }
 
-/// Whether `text` is a number in JSON's grammar.
-fn is_number(text: &str) -> bool {
-    let is_digits = |part: &str| !part.is_empty() && part.bytes().all(|byte| byte.is_ascii_digit());
-    let text = text.strip_prefix('-').unwrap_or(text);
-    let (mantissa, exponent) = text.split_once(['e', 'E']).unwrap_or((text, "0"));
-    let (whole, fraction) = mantissa.split_once('.').unwrap_or((mantissa, "0"));
-    let exponent = exponent.strip_prefix(['+', '-']).unwrap_or(exponent);
-    is_digits(whole)
-        && (whole == "0" || !whole.starts_with('0'))
-        && is_digits(fraction)
-        && is_digits(exponent)
+fn unquote(string: &str) -> Result<String, Issue> {
+    serde_json::from_str(string).map_err(|error| library_issue(&error))
 }
 
 #[cfg(test)]
@@ -425,6 +271,20 @@ mod tests {
     }
 
     #[test]
+    fn positions_count_the_characters_and_lines_of_comments() {
+        let position_of_error = |text: &str| {
+            let mut problems = Problems::default();
+            parse_lenient_json(text, &mut problems);
+            problems.list().first().map(|problem| (problem.at.line, problem.at.column))
+        };
+        assert_eq!(position_of_error("[\"#//,]\\\"\", /* é\n */ {\"a\": 1, # b\n},]"), None);
+        assert_eq!(position_of_error("/* é\n é */ [\"é\" 1]"), Some((2, 12)));
+        assert_eq!(position_of_error("/* é\n é */ [\"é\", NaN]"), Some((2, 13)));
+        assert_eq!(position_of_error("[,]"), Some((1, 2)));
+        assert_eq!(position_of_error("[1,\n"), Some((2, 1)));
+    }
+
+    #[test]
     fn invalid_json_is_rejected() {
         for text in [
             "",
@@ -445,7 +305,8 @@ mod tests {
         ] {
             assert!(parse_strict(text).is_err(), "{text}");
         }
-        let too_deep_error = parse_strict(&"[".repeat(100_000)).unwrap_err();
+        let too_deep_error =
+            parse_strict(&("[".repeat(100_000) + &"]".repeat(100_000))).unwrap_err();
         assert!(too_deep_error.contains(&ErrorCode::FileTooLarge.to_string()));
     }
 

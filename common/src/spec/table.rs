@@ -11,12 +11,13 @@ use super::rows::{Rows, syntax_problem};
 use super::text::Ident;
 use super::tree::{Key, Node, Style, Value};
 use super::walk::Scalar;
-use crate::csv::{Field, Record, Records, SEPARATORS};
+use crate::csv::{Cursor, Field, Parser, Record, SEPARATORS, Unquoted};
+use crate::decode::with_unix_line_breaks;
 use crate::limits::ARRAY_EACH_ROWS_MAX;
 
 /// Adds the rows of the table in `text` to `rows`. After a fatal problem, `rows` is empty.
 pub(super) fn read(text: &str, rows: &mut Rows, problems: &mut Problems) {
-    if let Err(problem) = try_read(text, rows, problems) {
+    if let Err(problem) = try_read(&with_unix_line_breaks(text), rows, problems) {
         rows.list.clear();
         problems.push(*problem);
     }
@@ -35,18 +36,7 @@ fn fatal_problem(line: u32, column: u32, message: &str, fix: &str) -> FatalProbl
 }
 
 fn try_read(text: &str, rows: &mut Rows, problems: &mut Problems) -> Result<(), FatalProblem> {
-    let mut records = records_starting_at_header(text)?;
-    let separator = records.separator;
-    let mut all_records: Vec<Record> = Vec::new();
-    // Read the header, the allowed rows and one more row, so that validation later rejects a table
-    // that is too long.
-    for record in records.by_ref().take(ARRAY_EACH_ROWS_MAX + 2) {
-        all_records.push(record.map_err(|(line, message)| {
-            let fix = "put a value with a separator, quote or line break in double quotes, and \
-                 double any quote inside it";
-            fatal_problem(line, WHOLE_LINE, message, fix)
-        })?);
-    }
+    let (separator, mut all_records) = read_records(text)?;
     let Some(((header_line, header), data_records)) = all_records.split_first_mut() else {
         return Ok(());
     };
@@ -86,20 +76,26 @@ fn try_read(text: &str, rows: &mut Rows, problems: &mut Problems) -> Result<(), 
     Ok(())
 }
 
-/// Skips to the header, and detects the separator.
-fn records_starting_at_header(text: &str) -> Result<Records<'_>, FatalProblem> {
-    let mut records = Records { remaining: text, line: 1, separator: ',', is_verbatim: false };
+/// The separator, and the records from the header on.
+fn read_records(text: &str) -> Result<(char, Vec<Record>), FatalProblem> {
+    let mut cursor = Cursor { remaining: text, line: 1 };
     // Skip comments above the header. No column name starts with `#`.
     let is_comment_or_blank = |line: &str| line.starts_with('#') || line.trim().is_empty();
-    while !records.remaining.is_empty() && is_comment_or_blank(records.rest_of_line()) {
-        records.skip_line();
+    while !cursor.remaining.is_empty() && is_comment_or_blank(cursor.rest_of_line()) {
+        cursor.skip_line();
     }
-    if !records.read_separator_line() {
-        let fix = "separate all columns by commas";
-        let line = records.line;
-        records.detect_separator().map_err(|message| fatal_problem(line, 1, &message, fix))?;
-    }
-    Ok(records)
+    let mut parser = Parser::new(&mut cursor, None, Unquoted::Trimmed).map_err(|message| {
+        fatal_problem(cursor.line, 1, &message, "separate all columns by commas")
+    })?;
+    // Read the header, the allowed rows and one more row, so that validation later rejects a table
+    // that is too long.
+    let records = std::iter::from_fn(|| parser.next_record(&mut cursor).transpose());
+    let records: Result<_, _> = records.take(ARRAY_EACH_ROWS_MAX + 2).collect();
+    let fix = "put a value with a separator, quote or line break in double quotes, and double any \
+               quote inside it";
+    let records =
+        records.map_err(|message| fatal_problem(cursor.line, WHOLE_LINE, message, fix))?;
+    Ok((parser.separator(), records))
 }
 
 /// Validates the header against the rows, and returns the indexes of the named columns. On success,

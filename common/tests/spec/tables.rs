@@ -61,7 +61,8 @@ fn all_csv_dialects_give_the_same_rows() {
             assert_eq!(formatted_rows(file_name, text.as_bytes()), expected_rows, "{text:?}");
         }
         // Excel's "Unicode Text" format is UTF-16.
-        let utf16: Vec<u8> = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
+        let utf16: Vec<u8> =
+            format!("\u{feff}{text}").encode_utf16().flat_map(u16::to_le_bytes).collect();
         assert_eq!(formatted_rows("p.txt", &utf16), expected_rows, "{text:?}");
     }
 }
@@ -145,7 +146,7 @@ fn table_errors_are_reported_once_with_their_location() {
         ("lr\n0,0001\n0,0003\n", "p.csv:2", "decimal point"),
         ("lr,n\n1\n2\n", "p.csv:2", "a value for each column"),
         ("lr,n\n1,2\n1,2,3\n1,2,3\n", "p.csv:3", "3 values"),
-        ("PK\u{3}\u{4}xl/workbook.xml", "p.csv", "workbook"),
+        ("PK\u{3}\u{4}\0xl/workbook.xml", "p.csv:1:5", "workbook"),
         ("", "p.csv", "no row"),
     ] {
         let (location, message) = expect_one_problem(text);

@@ -1,5 +1,6 @@
 //! Decodes the start of a file for display. Unlike the decoder of job files, it tolerates errors.
 
+use yard_common::decode;
 use yard_present::text;
 use yard_present::view::escapes::EscapeFilter;
 
@@ -9,12 +10,8 @@ const CHARACTERS_PER_ERROR_MIN: usize = 5;
 /// Returns text with Unix line breaks, and without a byte-order mark, escape sequences and control
 /// characters; `None` for binary data.
 pub(super) fn to_text(bytes: &[u8], is_truncated: bool) -> Option<String> {
-    let decoded = match bytes {
-        [0xff, 0xfe, rest @ ..] => decode_utf16(rest, u16::from_le_bytes),
-        [0xfe, 0xff, rest @ ..] => decode_utf16(rest, u16::from_be_bytes),
-        _ => String::from_utf8_lossy(bytes).into_owned(),
-    };
-    let mut source = decoded.trim_start_matches('\u{feff}');
+    let decoded = decode::to_text_lossy(bytes);
+    let mut source = &*decoded;
     if is_truncated {
         // The truncation may have split the last character.
         source = source.trim_end_matches(char::REPLACEMENT_CHARACTER);
@@ -23,13 +20,8 @@ pub(super) fn to_text(bytes: &[u8], is_truncated: bool) -> Option<String> {
         return None;
     }
     let filtered = EscapeFilter::default().filter(source.as_bytes());
-    let unix_text = String::from_utf8_lossy(&filtered).replace("\r\n", "\n").replace('\r', "\n");
+    let unix_text = decode::with_unix_line_breaks(&String::from_utf8_lossy(&filtered));
     Some(text::sanitize(&unix_text))
-}
-
-fn decode_utf16(bytes: &[u8], to_unit: fn([u8; 2]) -> u16) -> String {
-    let units: Vec<u16> = bytes.as_chunks().0.iter().copied().map(to_unit).collect();
-    String::from_utf16_lossy(&units)
 }
 
 fn is_binary(source: &str) -> bool {

@@ -1,11 +1,11 @@
 //! Indents JSON, and turns JSON Lines into a table.
 //!
-//! Both work on tokens rather than on parsed values. So keys keep their order, numbers keep their
+//! Both work on text rather than on parsed values. So keys keep their order, numbers keep their
 //! digits, and the start of a large document can be shown.
 
 use super::{LINES_MAX, Table};
-use serde::de::IgnoredAny;
 use std::ops::Range;
+use yard_common::json::{parse_top_level_parts, string_len, validate};
 use yard_present::text;
 
 /// Deeper values are not indented further.
@@ -62,10 +62,12 @@ pub(super) fn parse_lines(source: &str, is_truncated: bool) -> Result<Table, Str
     while let Some((line, number)) = lines.find(|(line, _)| !line.trim().is_empty()) {
         // A running job may have written only a part of its last line.
         let may_be_partial = !line.ends_with('\n') && !table.rows.is_empty();
-        let fields = match validate(line) {
-            Ok(()) => fields(line.trim()),
-            Err(error) if may_be_partial && error.is_eof() => vec![(VALUE_TITLE.into(), line)],
-            Err(_) => return Err(format!("it has invalid JSON in line {number}")),
+        let fields = match parse_fields(line) {
+            Some(fields) => fields,
+            None if may_be_partial && validate(line).is_err_and(|error| error.is_eof()) => {
+                vec![(VALUE_TITLE.into(), line)]
+            }
+            None => return Err(format!("it has invalid JSON in line {number}")),
         };
         if !table.add_row() {
             break;
@@ -80,54 +82,19 @@ pub(super) fn parse_lines(source: &str, is_truncated: bool) -> Result<Table, Str
     Ok(table)
 }
 
-/// Like [`fields`], for any text. `None` if it is not JSON.
+/// The keys of an object, each with the JSON of its value. Any other value becomes one field with
+/// the key [`VALUE_TITLE`]. `None` if `source` is not JSON.
 pub(crate) fn parse_fields(source: &str) -> Option<Vec<(String, &str)>> {
-    validate(source).ok().map(|()| fields(source.trim()))
-}
-
-/// Checks that `source` is JSON. Also accepts `NaN` and `Infinity`, which Python writes.
-fn validate(source: &str) -> serde_json::Result<()> {
-    let standard_json = source.replace("NaN", "0").replace("Infinity", "0");
-    serde_json::from_str::<IgnoredAny>(&standard_json).map(drop)
-}
-
-/// The keys of an object, each with the JSON of its value. `source` must be valid JSON. If it is
-/// not an object, it becomes one field with the key [`VALUE_TITLE`].
-fn fields(source: &str) -> Vec<(String, &str)> {
-    if !source.starts_with('{') {
-        return vec![(VALUE_TITLE.into(), source)];
+    let parts = parse_top_level_parts(source)?;
+    if !source.trim_start().starts_with('{') {
+        return Some(vec![(VALUE_TITLE.into(), source.trim())]);
     }
-    let mut fields = Vec::new();
-    let mut depth = 0;
-    let mut field_start = 1;
-    let mut colon = None;
-    for Range { start, end } in tokens(source) {
-        let token = &source[start..end];
-        if depth == 1 && token == ":" {
-            colon = Some(start);
-        }
-        if let Some(colon) = colon.take_if(|_| depth == 1 && matches!(token, "," | "}")) {
-            let key = unquote(source[field_start..colon].trim());
-            fields.push((key, source[colon + 1..start].trim()));
-            field_start = end;
-        }
-        depth += i32::from(matches!(token, "{" | "[")) - i32::from(matches!(token, "}" | "]"));
-    }
-    fields
+    Some(parts.iter().map(|part| (unquote(part.key), part.value)).collect())
 }
 
 /// The JSON of each element of an array. `source` must be a valid array.
 pub(crate) fn elements(source: &str) -> impl Iterator<Item = &str> {
-    let mut depth = 0;
-    let mut element_start = 1;
-    tokens(source).filter_map(move |Range { start, end }| {
-        let token = &source[start..end];
-        let ends_element = depth == 1 && matches!(token, "," | "]");
-        depth += i32::from(matches!(token, "{" | "[")) - i32::from(matches!(token, "}" | "]"));
-        ends_element
-            .then(|| source[std::mem::replace(&mut element_start, end)..start].trim())
-            .filter(|element| !element.is_empty())
-    })
+    parse_top_level_parts(source).into_iter().flatten().map(|part| part.value)
 }
 
 /// The text of a string; the JSON of any other value.
@@ -151,16 +118,4 @@ fn tokens(source: &str) -> impl Iterator<Item = Range<usize>> {
         end = start + len.unwrap_or(rest.len());
         Some(start..end)
     })
-}
-
-/// The length of the string at the start of `source` with its quotes; `None` if it is not closed.
-fn string_len(source: &str) -> Option<usize> {
-    let mut bytes = source.bytes().enumerate().skip(1);
-    loop {
-        match bytes.next()? {
-            (index, b'"') => return Some(index + 1),
-            (_, b'\\') => _ = bytes.next(),
-            _ => {}
-        }
-    }
 }

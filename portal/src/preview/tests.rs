@@ -79,7 +79,7 @@ fn an_invalid_file_is_shown_as_text_with_the_reason() {
     for (name, source, reason) in [
         ("a.json", "{\n'a': 1}", "invalid JSON in line 2"),
         ("a.jsonl", "{}\n\nloss 3\n", "invalid JSON in line 3"),
-        ("a.csv", "a\n\"b\nc", "a quote is not closed"),
+        ("a.csv", "a\n\"b\nc", "the quote is not closed"),
     ] {
         let preview = preview(name, source);
         assert_eq!(shown(&preview), Vec::from_iter(source.lines()));

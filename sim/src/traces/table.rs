@@ -2,6 +2,8 @@
 
 use std::io::Read as _;
 use std::path::Path;
+use yard_common::csv::{Cursor, Field, Parser, Unquoted};
+use yard_common::decode;
 
 /// The size limit of a file, after decompression.
 const FILE_BYTES_MAX: u64 = 1 << 30;
@@ -10,15 +12,15 @@ const NUMBER_MAX: f64 = 1e9;
 
 /// One line of a table.
 pub(super) struct Row<'a> {
-    header: &'a [&'a str],
-    cells: Vec<&'a str>,
+    header: &'a [Field],
+    cells: Vec<Field>,
 }
 
 impl Row<'_> {
     /// The text of a cell; empty if the cell or its column is missing.
     pub(super) fn text(&self, column: &str) -> &str {
-        let index = self.header.iter().position(|name| *name == column);
-        index.and_then(|index| self.cells.get(index)).copied().unwrap_or_default()
+        let index = self.header.iter().position(|name| name.text == column);
+        index.and_then(|index| self.cells.get(index)).map_or("", |cell| &cell.text)
     }
 
     /// The number in a cell, multiplied by `scale` and rounded; `None` if the cell is empty.
@@ -45,49 +47,44 @@ pub(super) fn read<T>(
     path: &Path,
     parse_row: impl FnMut(&Row<'_>) -> Result<T, String>,
 ) -> Result<Vec<T>, String> {
-    let rows =
-        read_text(path).map_err(|error| error.to_string()).and_then(|text| parse(&text, parse_row));
+    let rows = read_bytes(path).map_err(|error| error.to_string());
+    let rows = rows.and_then(|bytes| parse(bytes, parse_row));
     rows.map_err(|error| format!("cannot read {}: {error}", path.display()))
 }
 
-fn read_text(path: &Path) -> std::io::Result<String> {
+fn read_bytes(path: &Path) -> std::io::Result<Vec<u8>> {
     let file = std::fs::File::open(path)?;
-    let text = if path.extension().is_some_and(|extension| extension == "gz") {
-        std::io::read_to_string(flate2::read::MultiGzDecoder::new(file).take(FILE_BYTES_MAX))?
+    let mut bytes = Vec::new();
+    let len = if path.extension().is_some_and(|extension| extension == "gz") {
+        flate2::read::MultiGzDecoder::new(file).take(FILE_BYTES_MAX).read_to_end(&mut bytes)?
     } else {
-        std::io::read_to_string(file.take(FILE_BYTES_MAX))?
+        file.take(FILE_BYTES_MAX).read_to_end(&mut bytes)?
     };
-    if text.len() as u64 == FILE_BYTES_MAX {
+    if len as u64 == FILE_BYTES_MAX {
         Err(std::io::Error::other("larger than 1 GiB"))
     } else {
-        Ok(text)
+        Ok(bytes)
     }
 }
 
-/// Calls `parse_row` for each line after the header, skipping blank lines. Fails if there are no
+/// Calls `parse_row` for each record after the header, skipping blank ones. Fails if there are no
 /// rows.
 pub(super) fn parse<T>(
-    text: &str,
+    bytes: impl AsRef<[u8]>,
     mut parse_row: impl FnMut(&Row<'_>) -> Result<T, String>,
 ) -> Result<Vec<T>, String> {
-    let mut lines = text.trim_start_matches('\u{feff}').lines();
-    let header = split_cells(lines.next().unwrap_or_default());
-    // The header is line 1.
-    let numbered_lines = (2..).zip(lines).filter(|(_, line)| !line.trim().is_empty());
-    let results = numbered_lines.map(|(line_number, line)| {
-        parse_row(&Row { header: &header, cells: split_cells(line) })
-            .map_err(|error| format!("line {line_number}: {error}"))
-    });
-    let rows = results.collect::<Result<Vec<T>, _>>()?;
+    let at_line = |line: u32, message: &str| format!("line {line}: {message}");
+    let text = decode::to_text(bytes.as_ref()).map_err(|error| at_line(error.line, &error.message));
+    let text = decode::with_unix_line_breaks(&text?);
+    let mut cursor = Cursor { remaining: &text, line: 1 };
+    let mut parser = Parser::new(&mut cursor, None, Unquoted::Trimmed)?;
+    let mut next_record =
+        || parser.next_record(&mut cursor).map_err(|message| at_line(cursor.line, message));
+    let (_, header) = next_record()?.unwrap_or_default();
+    let mut rows = Vec::new();
+    while let Some((line, cells)) = next_record()? {
+        let row = parse_row(&Row { header: &header, cells });
+        rows.push(row.map_err(|message| at_line(line, &message))?);
+    }
     if rows.is_empty() { Err("no rows".into()) } else { Ok(rows) }
-}
-
-/// Splits a line at the commas outside quotes.
-fn split_cells(line: &str) -> Vec<&str> {
-    let mut is_quoted = false;
-    let cells = line.split(|character| {
-        is_quoted ^= character == '"';
-        character == ',' && !is_quoted
-    });
-    cells.map(|cell| cell.trim().trim_matches('"')).collect()
 }

@@ -1,18 +1,9 @@
-//! The three commands with which a job's processes call their shim: `yard report`; `shim-dial`,
-//! which replaces `ssh`; and `run-batches`, the worker of a batch scoring job. [`message`] has the
-//! shim's side of these calls, and [`record`] keeps a file of the checkpoints that an attempt has
-//! reported.
-//!
-//! On a node, these are subcommands of `yard` itself. Inside an image, a small statically linked
-//! program provides them. `build.rs` compiles that program from `main.rs`, [`batch`], [`call`],
-//! [`metrics`] and [`record`], so these modules may use only the standard library and
-//! [`yard_common::item_manifest`].
+//! The agent's side of the commands with which a job's processes call their shim. The commands are
+//! in `yard-agent-helper`, and [`message`] has the shim's side of their calls.
 
-pub mod batch;
-pub mod call;
 pub mod message;
-pub mod metrics;
-pub mod record;
+
+pub use yard_agent_helper::{batch, call, metrics, record};
 
 /// The executable of the standalone helper; empty if the build machine could not link it.
 pub const STANDALONE_HELPER_EXECUTABLE: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/helper"));
@@ -27,7 +18,7 @@ mod tests {
     use std::io::{Read, Write};
     use std::os::unix::net::UnixStream;
 
-    /// The helper cannot use the CBOR library, so it has its own encoder.
+    /// The helper has its own encoder.
     #[test]
     fn the_shim_decodes_the_hand_encoded_requests() {
         // These strings need CBOR length prefixes of different sizes.

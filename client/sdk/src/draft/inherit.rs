@@ -1,5 +1,6 @@
 //! `inherit_env`: selects the variables of the submitter's shell that are passed on to the job.
 
+use globset::{Glob, GlobMatcher};
 use yard_common::spec::run::InheritEnv;
 use yard_common::spec::text::{EnvName, EnvPattern, Text};
 
@@ -66,10 +67,14 @@ pub(super) fn select_variables(
         InheritEnv::Names(names) => names.iter().map(EnvPattern::as_str).collect(),
         InheritEnv::All => vec!["*"],
     };
+    let compile = |pattern: &&str| {
+        Glob::new(pattern).expect("a pattern has only letters, digits, _ and *").compile_matcher()
+    };
+    let matchers: Vec<GlobMatcher> = patterns.iter().map(compile).collect();
     let mut variables = Vec::new();
     let mut secrets = Vec::new();
     for variable @ (name, value) in shell_variables {
-        let is_matched = patterns.iter().any(|pattern| matches_pattern(pattern, name));
+        let is_matched = matchers.iter().any(|matcher| matcher.is_match(name));
         if patterns.contains(&name.as_str()) {
             variables.push(variable.clone());
         } else if is_matched && is_selectable_by_pattern(name, value) {
@@ -79,18 +84,6 @@ pub(super) fn select_variables(
         }
     }
     InheritedVariables { variables, warning: omitted_secrets_warning(&secrets) }
-}
-
-/// Whether a name matches a pattern, in which `*` stands for any characters.
-fn matches_pattern(pattern: &str, name: &str) -> bool {
-    let Some((prefix, rest)) = pattern.split_once('*') else { return pattern == name };
-    let (middle, suffix) = rest.rsplit_once('*').unwrap_or(("", rest));
-    let inner = name.strip_prefix(prefix).and_then(|name| name.strip_suffix(suffix));
-    let Some(inner) = inner else { return false };
-    let unmatched_tail = middle.split('*').try_fold(inner, |remaining, part| {
-        remaining.split_once(part).map(|(_, after_part)| after_part)
-    });
-    unmatched_tail.is_some()
 }
 
 /// Whether `all` or a pattern may select this variable. That excludes session variables, rank
@@ -190,7 +183,7 @@ mod tests {
     #[test]
     fn patterns_select_variables_but_no_secrets() {
         let patterns =
-            ["HF_*", "*_LIB*_PATH", "CUDA_*", "LAN*ANG"].map(|name| name.parse().unwrap());
+            ["HF_*", "*_LIB**_PATH", "CUDA_*", "LAN*ANG"].map(|name| name.parse().unwrap());
         let selection = select_variables(&InheritEnv::Names(patterns.to_vec()), &shell_variables());
         assert_eq!(joined_names(&selection), "LD_LIBRARY_PATH HF_ENDPOINT");
         assert!(selection.warning.unwrap().contains("left out HF_TOKEN, which"));

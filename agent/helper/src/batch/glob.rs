@@ -1,5 +1,7 @@
 //! Finds the files that match a pattern with `*`, `?`, `[a-z]` and `**`, sorted within each
 //! directory. As in a shell, wildcards match no hidden names, and `**` follows no symlinks.
+//!
+//! `globset` would list other files: its `?` and `[...]` match bytes rather than characters.
 
 use super::error_context;
 use std::collections::BTreeSet;

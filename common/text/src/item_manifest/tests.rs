@@ -21,7 +21,6 @@ fn every_format_encoding_and_line_break_gives_the_same_items() {
     let lines = rows.join("\n");
     for (path, text, expected) in [
         ("a.txt", "a\n\n b\n".into(), [r#""a""#, r#"" b""#]),
-        ("a.txt", "<html>\nPAR1".into(), [r#""<html>""#, r#""PAR1""#]),
         ("a.csv", "id,text\n007,\" größe, 😀\"\n,\"a\n\"\"b\"\"\"\n,\n\n".into(), rows),
         ("a.CSV", "id; text;;\n007; größe, 😀;;\n;\"a\n\"\"b\"\"\";;\n;;;".into(), rows),
         ("a.csv", "sep=|\nid|text\n007| größe, 😀\n|\"a\n\"\"b\"\"\"".into(), rows),
@@ -36,6 +35,7 @@ fn every_format_encoding_and_line_break_gives_the_same_items() {
         ("a.json", format!("\n{lines}\n"), rows),
         ("a.json", format!("[{}]\n", rows.join(",")), rows),
         ("a.json", "[\n  [\n    1,\n    2\n  ],\n  \"]\"\n]\n".into(), ["[1,2]", r#""]""#]),
+        ("a.json", "[NaN,{\"NaN\":-Infinity}]".into(), ["NaN", r#"{"NaN":-Infinity}"#]),
         ("a.json", "[1]\n[2]".into(), ["[1]", "[2]"]),
     ] {
         for line_break in ["\n", "\r\n", "\r"] {
@@ -73,12 +73,12 @@ fn an_error_names_the_line_and_the_fix() {
         ("a.csv", b"1,good\n2,bad", "line 1: 1 is a value", "names of the columns"),
         ("a.csv", b"a/1.jpg\na/2.jpg", "line 1: a/1.jpg is a value", "names of the columns"),
         ("a.csv", b"a\rb\rgr\xf6\xdfe", "line 3: the file is not UTF-8", "windows-1252"),
-        ("a.csv", b"<!DOCTYPE html>\n<p>", "web page", "download"),
-        ("a.txt", b"ab\nc\0", "line 2: the file is not text", "UTF-8"),
+        ("a.csv", "sep=§\na§b".as_bytes(), "line 1: the separator § is not", "sep=;"),
+        ("a.txt", b"ab\nc\0", "line 2: the file has a zero byte", "UTF-8"),
         ("a.txt", b"\xff\xfea\0\n\0bc\r\nde", "line 2: the file starts as UTF-16", "one encoding"),
         ("a.txt", b"\xff\xfea\0\n\0bc\nde\n", "line 2: the file starts as UTF-16", "one encoding"),
-        ("a.txt", b"PAR1\x15\x04\0", "Parquet", "yard.score"),
-        ("a.jsonl", b"\x1f\x8b\x08", "gzip", "gunzip"),
+        ("a.txt", b"PAR1\x15\x04\0", "not text", "CSV"),
+        ("a.jsonl", b"\x1f\x8b\x08", "not UTF-8", "UTF-8"),
         ("a.Parquet", b"", "cannot be a .parquet file", "yard.score"),
         ("a.xlsx", b"", "cannot be a .xlsx file", "CSV"),
         ("a.jsonl", b"1\n{a}", "line 2 is not valid JSON", "per line"),
@@ -122,7 +122,7 @@ fn characters_and_line_breaks_may_span_chunks() {
         let padding_line = format!("{}\n", " ".repeat(padding_len / 4 - 1));
         let text = format!("{}{}😀\r\nx", padding_line.repeat(4), " ".repeat(padding_len % 4));
         let bytes = if is_utf16 { encode_utf16(&text, u16::to_le_bytes) } else { text.into() };
-        let mut stream = TextStream::new(&bytes[..], ManifestFormat::Text).unwrap();
+        let mut stream = TextStream::new(&bytes[..]).unwrap();
         let mut next_line = || stream.next_non_blank_line().unwrap();
         assert_eq!(next_line().unwrap().1.trim_start(), "😀");
         assert_eq!([next_line(), next_line()], [Some((6, "x".into())), None], "{distance}");

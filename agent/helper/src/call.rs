@@ -1,6 +1,6 @@
 //! The client with which a job's processes call their node's shim, at the socket `YARD_SOCKET`.
-//! This file is also compiled into the standalone helper program (`main.rs`), which uses only the
-//! standard library. So the messages of `helper::message` are encoded by hand.
+//! It encodes the messages of `agent/base/src/helper/message.rs` by hand, so that the static
+//! helper's build does not compile the CBOR library's macros again.
 
 use super::record;
 use std::fs::OpenOptions;
@@ -175,14 +175,16 @@ fn encode_array(items: &[Vec<u8>]) -> Vec<u8> {
 }
 
 /// Encodes the `JobSocketRequest` of `shim-dial`, which runs a program on `host`.
-pub(crate) fn encode_dial_request(host: &str, arguments: &[String]) -> Vec<u8> {
+#[must_use]
+pub fn encode_dial_request(host: &str, arguments: &[String]) -> Vec<u8> {
     let encoded_arguments: Vec<_> =
         arguments.iter().map(|argument| encode_text(argument)).collect();
     encode_array(&[encode_text(host), encode_array(&encoded_arguments)])
 }
 
 /// Encodes a `JobSocketRequest` that carries a report.
-pub(crate) fn encode_report_request(
+#[must_use]
+pub fn encode_report_request(
     Report { checkpoint, is_making_progress, wait_for_publish }: Report<'_>,
 ) -> Vec<u8> {
     let checkpoint = checkpoint
@@ -246,7 +248,7 @@ pub fn connect(path: &Path) -> io::Result<UnixStream> {
 }
 
 /// Sends a request with its length prefix, and returns the reply's exit code and error message.
-pub(crate) fn send_and_read_reply(
+pub fn send_and_read_reply(
     mut stream: UnixStream,
     request: &[u8],
 ) -> io::Result<(u8, Option<String>)> {

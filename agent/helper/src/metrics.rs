@@ -1,10 +1,10 @@
-//! `yard report NAME=VALUE`: writes one line to the job's metrics socket. This file is also
-//! compiled into the standalone helper program (`main.rs`), so it uses only the standard library.
+//! `yard report NAME=VALUE`: writes one line to the job's metrics socket.
 
 use super::call::{ReportError, connect};
 use std::io::{self, Read, Write};
 use std::net::Shutdown;
 use std::path::Path;
+use yard_text::json;
 
 const REPLY_BYTES_MAX: u64 = 64 * 1024;
 
@@ -30,7 +30,7 @@ pub fn report(
         return Err(ReportError {
             exit_code: ReportError::USAGE,
             message: "cannot report metrics: YARD_METRICS_SOCKET is not set".into(),
-            hint: "run it inside a job, on a node with agent 0.6.0 or later",
+            hint: "run it inside a job",
         });
     };
     match send_line(Path::new(&socket), &format!("{{{}}}\n", fields.join(","))) {
@@ -56,11 +56,7 @@ fn to_json_field(argument: &str) -> Result<String, ReportError> {
     let not_a_number =
         |_| usage_error(format!("the value of {name} is {value:?}, which is not a number"));
     let number: f64 = value.trim().parse().map_err(not_a_number)?;
-    let escape = |character: char| match character {
-        '"' | '\\' | '\0'..' ' => format!("\\u{:04x}", u32::from(character)),
-        _ => character.into(),
-    };
-    Ok(format!("\"{}\":{number:?}", name.trim().chars().map(escape).collect::<String>()))
+    Ok(format!("{}:{number:?}", json::quote(name.trim())))
 }
 
 /// Sends a line to the shim. Returns its error messages, which are empty if it accepted the line.

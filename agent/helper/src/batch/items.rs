@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io;
 use std::path::Path;
-use yard_common::item_manifest::{ManifestError, ManifestReader};
+use yard_text::item_manifest::{ManifestError, ManifestReader};
 
 /// A callback that receives each item as JSON text.
 type ItemSink<'a> = dyn FnMut(&str) -> io::Result<()> + 'a;

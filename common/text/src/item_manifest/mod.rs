@@ -1,16 +1,14 @@
 //! Reads a *manifest*: a file that lists the items of a batch scoring job. Each item becomes one
 //! line of JSON. The file is streamed, so it may be larger than the memory.
 //!
-//! Clients use this module to check a manifest, and workers use it to read one. The workers' code
-//! is a standalone helper program of the agent, which includes this module's source. So the module
-//! may use only the standard library, and this crate's modules `csv` and `decode`.
+//! Clients use this module to check a manifest, and workers use it to read one.
 
-pub mod json;
 mod table;
 #[cfg(test)]
 mod tests;
 mod text_stream;
 
+use crate::json;
 use std::io::Read;
 use table::Table;
 use text_stream::TextStream;
@@ -121,7 +119,7 @@ impl<R: Read> ManifestReader<R> {
     /// If the format is not supported, or the start of the file is invalid.
     pub fn new(path: &str, source: R) -> Result<ManifestReader<R>, ManifestError> {
         let format = ManifestFormat::of(path)?;
-        let mut stream = TextStream::new(source, format)?;
+        let mut stream = TextStream::new(source)?;
         let parser = match format {
             ManifestFormat::Text => {
                 // Excel's "Unicode Text" format is a table with tabs, in UTF-16. A UTF-8 file gets
@@ -151,7 +149,7 @@ impl<R: Read> ManifestReader<R> {
                 Ok(Some(json::quote(&line)))
             }
             Parser::JsonLines => match stream.next_non_blank_line()? {
-                Some((line_number, line)) if json::parse_top_level_parts(&line).is_none() => {
+                Some((line_number, line)) if json::validate(&line).is_err() => {
                     Err(invalid_json(line_number, &line, "write one JSON value per line"))
                 }
                 numbered_line => Ok(numbered_line.map(|(_, line)| line)),
@@ -194,7 +192,7 @@ impl<R: Read> ManifestReader<R> {
 }
 
 fn is_object(text: &str) -> bool {
-    text.trim_start().starts_with('{') && json::parse_top_level_parts(text).is_some()
+    text.trim_start().starts_with('{') && json::validate(text).is_ok()
 }
 
 /// Determines whether a `.json` file is an array or JSON Lines, and consumes the start of an array.

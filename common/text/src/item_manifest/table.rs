@@ -1,8 +1,9 @@
 //! Reads a CSV or TSV manifest. Each row becomes an object of strings, keyed by the header.
 
 use super::text_stream::TextStream;
-use super::{ITEM_BYTES_MAX, ManifestError, excerpt, json, lowercase_extension};
-use crate::csv::{Field, Records, SEPARATORS};
+use super::{ITEM_BYTES_MAX, ManifestError, excerpt, lowercase_extension};
+use crate::csv::{Cursor, Field, Parser, SEPARATORS, Unquoted};
+use crate::json;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Read;
 
@@ -24,7 +25,7 @@ pub(super) enum WarningKind {
 
 /// The reader of a table's rows, which it checks against the header.
 pub(super) struct Table {
-    separator: char,
+    parser: Parser,
     header_line: u32,
     /// The name of each column as JSON; `None` for a column without a name. The values in such a
     /// column must be blank.
@@ -56,20 +57,17 @@ impl Table {
         stream: &mut TextStream<impl Read>,
         known_separator: Option<char>,
     ) -> Result<Table, ManifestError> {
-        let mut records = records_of(stream, known_separator.unwrap_or(','));
-        if is_powershell_type_line(records.rest_of_line()) {
-            records.skip_line();
+        let mut cursor = cursor_of(stream);
+        if is_powershell_type_line(cursor.rest_of_line()) {
+            cursor.skip_line();
         }
-        if !records.read_separator_line() && known_separator.is_none() {
-            let fix = "put names with these characters in double quotes, or declare the separator \
-                       in a first line such as sep=;";
-            let detection = records.detect_separator();
-            detection.map_err(|problem| ManifestError::at_line(records.line, &problem, fix))?;
-        }
-        let separator = records.separator;
-        stream.advance(stream.lookahead().len() - records.remaining.len())?;
+        let fix = "put names with these characters in double quotes, or declare the separator in \
+                   a first line such as sep=;";
+        let mut parser = Parser::new(&mut cursor, known_separator, Unquoted::Verbatim)
+            .map_err(|problem| ManifestError::at_line(cursor.line, &problem, fix))?;
+        stream.advance(stream.lookahead().len() - cursor.remaining.len())?;
         let Row { line: header_line, fields: header, .. } =
-            next_record(stream, separator, /* has_one_column */ false)?.unwrap_or_default();
+            next_record(stream, &mut parser, /* has_one_column */ false)?.unwrap_or_default();
         let names = || header.iter().map(|field| field.text.trim());
         let mut seen_names = BTreeSet::new();
         if let Some(name) = names().find(|name| !name.is_empty() && !seen_names.insert(*name)) {
@@ -80,7 +78,7 @@ impl Table {
         let names = non_blank_texts(&header).map(String::from).collect();
         let unchecked_header = Some(header);
         let warnings = BTreeMap::new();
-        Ok(Table { separator, header_line, keys, unchecked_header, names, warnings })
+        Ok(Table { parser, header_line, keys, unchecked_header, names, warnings })
     }
 
     /// The next row as JSON; `None` at the end of the file.
@@ -89,7 +87,7 @@ impl Table {
         stream: &mut TextStream<impl Read>,
     ) -> Result<Option<String>, ManifestError> {
         let row = loop {
-            let row = next_record(stream, self.separator, self.keys.len() == 1)?;
+            let row = next_record(stream, &mut self.parser, self.keys.len() == 1)?;
             let Some(row) = row else { return Ok(None) };
             let is_header_of_next_file = row.starts_file && self.equals_header(&row.fields);
             if !is_header_of_next_file {
@@ -171,10 +169,10 @@ impl Table {
             return false;
         }
         let texts: Vec<&str> = fields.iter().map(|field| field.text.as_str()).collect();
-        let record = texts.join(&self.separator.to_string());
+        let record = texts.join(&self.parser.separator().to_string());
         let lines = || record.lines().filter(|line| !line.is_empty());
         lines().count() > 1
-            && lines().all(|line| line.split(self.separator).count() == self.keys.len())
+            && lines().all(|line| line.split(self.parser.separator()).count() == self.keys.len())
     }
 
     /// Checks that a row has a value for each name, and a name for each value. Spreadsheets pad
@@ -246,27 +244,27 @@ fn looks_like_value(name: &str, value_below: &str) -> bool {
     is_number || is_file_name || name.starts_with('/') || name.contains("://")
 }
 
-fn records_of(stream: &TextStream<impl Read>, separator: char) -> Records<'_> {
-    Records { remaining: stream.lookahead(), line: stream.line, separator, is_verbatim: true }
+fn cursor_of(stream: &TextStream<impl Read>) -> Cursor<'_> {
+    Cursor { remaining: stream.lookahead(), line: stream.line }
 }
 
 /// Consumes the next record that is not blank. In a table with one column, an empty line is an
 /// empty row.
 fn next_record(
     stream: &mut TextStream<impl Read>,
-    separator: char,
+    parser: &mut Parser,
     has_one_column: bool,
 ) -> Result<Option<Row>, ManifestError> {
     let mut starts_file = false;
     let mut empty_row_line = None;
     while !stream.lookahead().is_empty() {
-        let mut records = records_of(stream, separator);
-        starts_file |= records.remaining.starts_with('\u{feff}');
-        records.remaining = records.remaining.trim_start_matches('\u{feff}');
-        let (line, fields) = records
-            .parse_record()
-            .map_err(|problem| ManifestError::at_line(records.line, problem, QUOTING_FIX))?;
-        let len = stream.lookahead().len() - records.remaining.len();
+        let mut cursor = cursor_of(stream);
+        starts_file |= cursor.remaining.starts_with('\u{feff}');
+        cursor.remaining = cursor.remaining.trim_start_matches('\u{feff}');
+        let (line, fields) = parser
+            .parse_record(&mut cursor)
+            .map_err(|problem| ManifestError::at_line(cursor.line, problem, QUOTING_FIX))?;
+        let len = stream.lookahead().len() - cursor.remaining.len();
         if len > ITEM_BYTES_MAX {
             return Err(ManifestError::item_too_large(line));
         }

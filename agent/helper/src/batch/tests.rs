@@ -1,4 +1,4 @@
-//! Tests of the batch worker: JSON, item lists, the isolation of bad items, the replies of the
+//! Tests of the batch worker: item lists, the isolation of bad items, the replies of the
 //! user's program, and the merge of all results.
 
 use super::program::Reply;
@@ -23,28 +23,6 @@ fn list_items(root: &Path, source: &str) -> Result<String, String> {
             Ok(())
         });
     read_result.map(|()| listed_items.join(" ")).map_err(|error| error.to_string())
-}
-
-#[test]
-fn json_validation_agrees_with_serde() {
-    let tokens =
-        ["{", "}", "[", "]", ",", "\"é\":", "\"", "\\", "0", "1", "-", ".", "e", "null", " "];
-    // Try every seventh sequence of five tokens. Write the sequence's number in base
-    // `tokens.len()`: each digit then selects a token.
-    for sample in 0..tokens.len().pow(5) / 7 {
-        let sequence_number = sample * 7;
-        let token_at =
-            |position: u32| tokens[sequence_number / tokens.len().pow(position) % tokens.len()];
-        let text: String = (0..5).map(token_at).collect();
-        let is_valid = serde_json::from_str::<serde_json::Value>(&text).is_ok();
-        assert_eq!(json::parse_top_level_parts(&text).is_some(), is_valid, "{text}");
-    }
-    let parts = json::parse_top_level_parts(r#"[NaN, "],\u00e9" ,{"a":[1,2]}]"#).unwrap();
-    assert!(parts.iter().map(|part| part.value).eq(["NaN", r#""],\u00e9""#, r#"{"a":[1,2]}"#]));
-    assert!(json::has_non_finite("[[-Infinity]]") && !json::has_non_finite(r#"[-1, "NaN"]"#));
-    assert!(json::parse_top_level_parts(&"[".repeat(1_000_000)).is_none());
-    let text = "a\"\\\n\u{2028}é";
-    assert_eq!(serde_json::from_str::<String>(&json::quote(text)).unwrap(), text);
 }
 
 #[test]

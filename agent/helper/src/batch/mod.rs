@@ -2,8 +2,7 @@
 //! of work from its shim, runs the job's command as a child process (the *program*), and stores the
 //! results.
 //!
-//! The worker runs as the job's user. In a job's image, it runs as part of the standalone helper
-//! (`helper/main.rs`), so it may use only the standard library and `yard_common::item_manifest`.
+//! The worker runs as the job's user. In a job's image, it runs as part of the standalone helper.
 
 mod agent_client;
 mod earlier_results;
@@ -32,7 +31,8 @@ use std::process::ExitCode;
 use std::str::FromStr;
 use std::time::Duration;
 use store::BatchStore;
-use yard_common::item_manifest::{excerpt, json};
+use yard_text::item_manifest::excerpt;
+use yard_text::json;
 
 /// The first argument if the cluster stores the results. The fields of `ManagedPaths` follow it.
 pub const MANAGED_FLAG: &str = "--managed";

@@ -1,22 +1,10 @@
 //! The *helper*: a small, standalone program that jobs run instead of `yard` inside an image.
-//! `build.rs` compiles this file; it is not a module of the crate.
+//! `agent/base/build.rs` links it statically.
+#![forbid(unsafe_code)]
 
-// The helper cannot link `yard-common`, so it includes the modules that it needs under that name.
-extern crate self as yard_common;
-
-mod batch;
-mod call;
-#[path = "../../../../common/src/csv.rs"]
-mod csv;
-#[path = "../../../../common/src/decode.rs"]
-mod decode;
-#[path = "../../../../common/src/item_manifest/mod.rs"]
-mod item_manifest;
-mod metrics;
-mod record;
-
-use call::{Report, ReportError};
 use std::process::ExitCode;
+use yard_agent_helper::call::{self, Report, ReportError};
+use yard_agent_helper::{batch, metrics};
 
 const USAGE: &str = "yard report [NAME=VALUE...] [--step N] [--total-steps N] \
                      [--checkpoint URI | --progress] [--wait]";
