@@ -391,7 +391,7 @@ impl FromStr for GroupRole {
 pub(crate) fn read_secret(path: &Path) -> Result<String, String> {
     let text = files::read_private(path, SECRET_BYTES_MAX)
         .map_err(|error| yard_sdk::error::format_error_chain(&error))?;
-    Ok(text.trim_start_matches('\u{feff}').trim().into())
+    Ok(text.trim().into())
 }
 
 #[cfg(test)]

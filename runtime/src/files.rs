@@ -11,6 +11,8 @@ use std::fs::{DirBuilder, File, OpenOptions, TryLockError};
 use std::io::{self, Read, Write};
 use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
+use yard_common::decode;
+use zeroize::Zeroizing;
 
 /// The mode of files that hold a key.
 pub const PRIVATE_MODE: u32 = 0o600;
@@ -163,7 +165,8 @@ pub fn read_text(path: &Path, bytes_max: usize) -> Result<String, FileError> {
     String::from_utf8(bytes).map_err(|_| FileError::NotText(path.to_path_buf()))
 }
 
-/// Reads a text file that only its owner may access, such as a key.
+/// Reads a text file that only its owner may access, such as a key. The user may have saved it
+/// with an editor, so a byte-order mark is removed.
 ///
 /// # Errors
 /// As [`read_text`], and if others may read or write the file.
@@ -175,8 +178,8 @@ pub fn read_private(path: &Path, bytes_max: usize) -> Result<String, FileError> 
     if mode & 0o077 != 0 {
         return Err(FileError::NotPrivate(path.to_path_buf(), mode));
     }
-    let bytes = read_from_file(path, &file, bytes_max)?;
-    String::from_utf8(bytes).map_err(|_| FileError::NotText(path.to_path_buf()))
+    let bytes = Zeroizing::new(read_from_file(path, &file, bytes_max)?);
+    decode::to_text(&bytes).map(String::from).map_err(|_| FileError::NotText(path.to_path_buf()))
 }
 
 fn read_from_file(path: &Path, file: &File, bytes_max: usize) -> Result<Vec<u8>, FileError> {
@@ -303,7 +306,7 @@ mod tests {
     fn a_key_that_others_can_read_is_refused() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("key");
-        write_durably(&path, b"secret", PRIVATE_MODE).unwrap();
+        write_durably(&path, b"\xef\xbb\xbfsecret", PRIVATE_MODE).unwrap();
         assert_eq!(read_private(&path, 100).unwrap(), "secret");
         write_durably(&path, b"secret", 0o640).unwrap();
         assert!(matches!(read_private(&path, 100), Err(FileError::NotPrivate(_, 0o640))));

@@ -56,7 +56,7 @@ pub(crate) fn read_secret(path: &Path) -> Result<Zeroizing<String>, ProviderErro
     let text = yard_runtime::files::read_private(path, SECRET_FILE_BYTES_MAX);
     let text =
         Zeroizing::new(text.map_err(|error| invalid_request_error(format_error_chain(&error)))?);
-    Ok(Zeroizing::new(text.trim_start_matches('\u{feff}').trim().into()))
+    Ok(Zeroizing::new(text.trim().into()))
 }
 
 /// The resources of a shape from a cloud's catalog. `gpu_model` is a product name such as `A100`.

@@ -48,8 +48,7 @@ impl Credential {
     /// # Errors
     /// If the text is damaged or incomplete. The error never quotes it.
     pub fn parse(text: &str) -> Result<Credential, IdentityError> {
-        // Some editors begin a file with a byte order mark.
-        let text = text.trim_start_matches('\u{feff}').trim();
+        let text = text.trim();
         let text =
             text.strip_prefix(CREDENTIAL_PREFIX).filter(|text| text.len() <= PEM_FILE_BYTES_MAX);
         let parts = text.ok_or(IdentityError::BadCredential)?.split('.');
@@ -106,7 +105,7 @@ mod tests {
         let original = new_credential();
         let text = original.reveal();
         assert!(text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte)));
-        let parsed = Credential::parse(&format!("\u{feff} {}\r\n", *text)).unwrap();
+        let parsed = Credential::parse(&format!(" {}\r\n", *text)).unwrap();
         assert_eq!(parsed.addresses, original.addresses);
         let certificate_info = parsed.identity.certificate_info();
         assert_eq!(certificate_info.principal, Principal::User(PrincipalId(3)));

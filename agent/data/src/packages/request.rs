@@ -9,7 +9,7 @@ use super::{PackageFailure, local};
 use crate::limits::PACKAGE_FILE_BYTES_MAX;
 use std::fs;
 use std::path::{Path, PathBuf};
-use yard_common::decode;
+use yard_common::decode::{self, TextDecodeError};
 use yard_common::spec::python::PackageFileFormat;
 use yard_common::spec::python::PythonOptions;
 
@@ -269,17 +269,10 @@ pub(super) fn read_and_convert_to_utf8(
         ))
     })?;
     let text = decode::to_text(&bytes).map_err(|error| {
-        let line = if error.line > 0 { format!(" line {}", error.line) } else { String::new() };
-        PackageFailure::job_error(format!("{file}{line}: {}; {}", error.message, error.fix))
+        let TextDecodeError { line, message, fix, .. } = error;
+        PackageFailure::job_error(format!("{file} line {line}: {message}; {fix}"))
     })?;
-    // `echo six >> requirements.txt` in PowerShell appends UTF-16 to a file in UTF-8.
-    if let Some((valid_prefix, _)) = text.split_once('\0') {
-        let line = valid_prefix.matches('\n').count() + 1;
-        let reason = format!("{file} line {line}: the file is UTF-32, or mixes UTF-8 and UTF-16");
-        return Err(PackageFailure::job_error(format!("{reason}; save it as UTF-8")));
-    }
-    // Concatenated files have byte-order marks in the middle.
-    let text = text.replace("\r\n", "\n").replace('\r', "\n").replace('\u{feff}', "");
+    let text = decode::without_inner_marks(&decode::with_unix_line_breaks(&text));
     if text.as_bytes() != bytes {
         replace_file(&path, &text)?;
     }

@@ -420,7 +420,7 @@ mod tests {
         }
         let mixed_encoding_code = code_with_files(&[("r.txt", b"six\nn\0u\0m\0p\0y\0\r\0\n\0")]);
         let message = read_requirements(&mixed_encoding_code, "r.txt").unwrap_err().message;
-        assert!(message.starts_with("r.txt line 2: the file is UTF-32, or mixes"), "{message}");
+        assert!(message.starts_with("r.txt line 2: the file has a zero byte"), "{message}");
     }
 
     #[test]

@@ -10,6 +10,7 @@ use schemars::JsonSchema;
 use serde::Serialize;
 use std::path::Path;
 use yard_client::ClientError;
+use yard_common::decode;
 use yard_common::id::PrincipalId;
 use yard_common::limits::JOB_FILE_BYTES_MAX;
 use yard_present::json::to_value;
@@ -132,7 +133,7 @@ pub(super) async fn revoke(session: &Session, user: &v1::User, file: &Path) -> R
         format!("to revoke all of the user's credentials: yard user revoke {user_name}");
     // The size limit for job files is ample for a credential too.
     let bytes = Zeroizing::new(input::read_file_or_stdin(file, JOB_FILE_BYTES_MAX)?);
-    let credential = Credential::parse(&String::from_utf8_lossy(&bytes)).map_err(|error| {
+    let credential = Credential::parse(&decode::to_text_lossy(&bytes)).map_err(|error| {
         Failure::usage(format!("cannot read {display_path}: {error}"), &revoke_all_hint)
     })?;
     let certificate = credential.identity.certificate_info();

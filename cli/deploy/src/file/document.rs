@@ -4,7 +4,7 @@
 
 use super::host_line::{group_name, strip_comment};
 use super::reader::{Mistake, Reader, WHOLE_FILE};
-use yard_common::decode::find_look_alike;
+use yard_common::decode::{find_look_alike, without_inner_marks};
 use yard_common::limits::JOB_FILE_BYTES_MAX;
 use yard_common::spec;
 use yard_common::spec::tree::{self, Key, Location, Node, Origin, Style, Value};
@@ -21,7 +21,7 @@ pub(super) fn parse(reader: &mut Reader<'_>, bytes: &[u8]) -> Option<Node> {
         return None;
     }
     let text = match tree::decode_document(bytes) {
-        Ok(text) => text,
+        Ok(text) => without_inner_marks(&text),
         Err(problems) => {
             report_syntax_errors(reader, &problems, /* text */ "");
             return None;
@@ -57,8 +57,7 @@ struct Line<'a> {
 }
 
 fn content_lines(text: &str) -> Vec<Line<'_>> {
-    // Files that were concatenated have a byte-order mark at the start of each part.
-    let texts = text.lines().map(|line| strip_comment(line.trim_start_matches('\u{feff}')));
+    let texts = text.lines().map(strip_comment);
     let lines = (1..).zip(texts).map(|(number, text)| Line { number, text });
     lines.filter(|line| !matches!(line.text, "" | "---" | "...")).collect()
 }

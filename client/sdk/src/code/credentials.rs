@@ -60,7 +60,8 @@ pub(super) fn refusal(root: &Path, selected: &[SelectedEntry]) -> Option<crate::
     let candidates = files.filter(|entry| is_candidate(&entry.path)).take(CANDIDATES_MAX);
     let contains_secret = |entry: &&SelectedEntry| {
         let bytes = std::fs::read(root.join(&entry.path)).unwrap_or_default();
-        has_secret(&decode::to_text(&bytes).unwrap_or_else(|_| String::from_utf8_lossy(&bytes)))
+        // UTF-16 without a byte-order mark has a zero byte next to each ASCII character.
+        has_secret(&decode::to_text_lossy(&bytes).replace('\0', ""))
     };
     let names: Vec<String> =
         candidates.filter(contains_secret).map(|entry| entry.path.display().to_string()).collect();

@@ -8,6 +8,7 @@ use crate::input;
 use ignore::Match;
 use ignore::gitignore::{Gitignore, GitignoreBuilder, Glob};
 use std::path::Path;
+use yard_common::decode::without_inner_marks;
 use yard_common::limits::JOB_FILE_BYTES_MAX;
 
 /// An ignore file has the same size limit as a job file.
@@ -75,8 +76,6 @@ impl IgnoreFile {
         let is_yardignore = name.ends_with(YARDIGNORE);
         let mut warnings = Vec::new();
         for (index, line) in text.lines().enumerate() {
-            // Concatenated files have a byte-order mark in the middle.
-            let line = line.trim_start_matches('\u{feff}');
             if line.starts_with('#') || line.trim().is_empty() {
                 continue;
             }
@@ -155,28 +154,12 @@ impl IgnoreFile {
     }
 }
 
-/// Decodes an ignore file from UTF-8 or UTF-16, to text with `\n` or `\r\n` line breaks.
+/// Decodes an ignore file, to text with `\n` or `\r\n` line breaks.
 fn decode(bytes: &[u8], name: &str) -> Result<String, Error> {
-    let is_utf16 = bytes.contains(&0) || bytes.starts_with(b"\xff\xfe");
-    let text = if is_utf16 {
-        input::decode_text(bytes, name)?
-    } else {
-        // Drop the comments before decoding, since git accepts them in any encoding.
-        let bytes = bytes.strip_prefix(b"\xef\xbb\xbf").unwrap_or(bytes);
-        let separator = if bytes.contains(&b'\n') { b'\n' } else { b'\r' };
-        let lines = bytes.split(|byte| *byte == separator);
-        let lines = lines.map(|line| if line.starts_with(b"#") { &[][..] } else { line });
-        input::decode_text(&lines.collect::<Vec<_>>().join(&b'\n'), name)?
-    };
-    // Detect mixed encodings. They arise from `>>`, which appends UTF-16 in PowerShell and UTF-8 in
-    // other shells, whatever the file's encoding.
-    let is_utf16_with_utf8_ending = is_utf16 && bytes.ends_with(b"\n") && !bytes.ends_with(b"\0\n");
-    if text.contains('\0') || is_utf16_with_utf8_ending {
-        let message = format!("cannot read {name}: the file mixes encodings, or is UTF-32");
-        let fix = "check its lines and save it as UTF-8; `>>` in PowerShell appends UTF-16";
-        return Err(Error::invalid(message, fix));
-    }
-    Ok(text)
+    let text = input::decode_text(bytes, name)?;
+    // In other files, `\r` may be part of a pattern, such as the one for the `Icon\r` of macOS.
+    let text = if text.contains('\n') { text } else { text.replace('\r', "\n") };
+    Ok(without_inner_marks(&text))
 }
 
 /// The problem and the fix, if a line cannot match the paths that its author evidently meant. Git's
@@ -251,10 +234,9 @@ mod tests {
             b"keys.env\ndata/\n".to_vec(),
             b"\xef\xbb\xbfkeys.env\r\ndata/\r\n".to_vec(),
             b"keys.env\rdata/\r".to_vec(),
-            b"# gr\xf6\xdfe\nkeys.env\ndata/".to_vec(),
+            b"keys.env\n\xef\xbb\xbfdata/".to_vec(),
             utf16("\u{feff}keys.env\r\ndata/\r\n", u16::to_le_bytes),
             utf16("\u{feff}keys.env\r\ndata/\r\n", u16::to_be_bytes),
-            utf16("keys.env\ndata/\n", u16::to_le_bytes),
         ] {
             let text = decode(&bytes, YARDIGNORE).unwrap();
             let file = IgnoreFile::parse(&text, Path::new("/r"), YARDIGNORE).unwrap();
@@ -275,7 +257,7 @@ mod tests {
         // `[2..]` drops the byte-order mark.
         for (bytes, cause) in [
             ([&b"data/\n"[..], &utf16_line[2..]].concat(), "mixes encodings"),
-            ([&utf16_line[..], b"data/\n"].concat(), "mixes encodings"),
+            ([&utf16_line[..], b"data/\n"].concat(), "continues as UTF-8"),
             ([&utf16_line[..], b"data\n"].concat(), "starts as UTF-16"),
             (b"\xff\xfe\0\0a\0\0\0".to_vec(), "UTF-32"),
             (b"# x\ngr\xf6\xdfe\n".to_vec(), ".gitignore:2:3: the file is not UTF-8"),
