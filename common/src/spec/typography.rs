@@ -1,17 +1,15 @@
-//! Converts typographic characters, such as curly quotes pasted from a chat or a word processor, to
+//! Converts typographic characters, such as dashes pasted from a chat or a word processor, to
 //! ASCII. Also splits a line into shell words.
 
 use std::borrow::Cow;
 
-/// Maps any whitespace, a typographic dash or quote, `×` or a fullwidth character to ASCII. Other
+/// Maps any whitespace, a typographic dash, `×` or a fullwidth character to ASCII. Other
 /// characters are returned unchanged, except that invisible ones yield `None`.
 fn normalize_char(c: char) -> Option<char> {
     Some(match c {
         '\u{ad}' | '\u{200b}'..='\u{200f}' | '\u{2060}' | '\u{feff}' => return None,
         c if c.is_whitespace() => ' ',
         '\u{2010}'..='\u{2015}' | '\u{2212}' => '-',
-        '\u{201c}'..='\u{201f}' | '«' | '»' => '"',
-        '\u{2018}'..='\u{201b}' => '\'',
         '×' => 'x',
         // The fullwidth forms of East Asian keyboards are at a fixed offset from ASCII.
         '\u{ff01}'..='\u{ff5e}' => char::from_u32(u32::from(c) - 0xfee0).unwrap_or(c),
@@ -19,19 +17,15 @@ fn normalize_char(c: char) -> Option<char> {
     })
 }
 
-/// Trims `text`. If the text contains any non-ASCII character, also converts its typographic
-/// characters and removes the quotes around it. Use this only for names and structured values: text
-/// for the user's own program must stay unchanged.
+/// Trims `text`, and converts its typographic characters, except quotes. Use this only for names
+/// and structured values: text for the user's own program must stay unchanged.
 pub(crate) fn normalize_typography(text: &str) -> Cow<'_, str> {
     let text = text.trim();
     if text.is_ascii() {
         return text.into();
     }
     let text: String = text.chars().filter_map(normalize_char).collect();
-    let text = text.trim();
-    let unquoted =
-        ['"', '\''].iter().find_map(|quote| text.strip_prefix(*quote)?.strip_suffix(*quote));
-    unquoted.unwrap_or(text).trim().to_string().into()
+    text.trim().to_string().into()
 }
 
 /// Whether `c` is a typographic quote, which shells do not treat as a quote.
@@ -69,9 +63,7 @@ mod tests {
     #[test]
     fn typographic_characters_become_ascii() {
         for (input, expected) in [
-            ("“2h”", "2h"),
-            ("‘a’", "a"),
-            ("«a100:2»", "a100:2"),
+            ("“2h”", "“2h”"),
             ("1–10", "1-10"),
             ("−05:00", "-05:00"),
             ("64\u{a0}GiB", "64 GiB"),

@@ -98,7 +98,6 @@ fn unambiguous_alternative_spellings_are_accepted() {
         ("time_limit", "1 day, 2:00:00", "1d2h"),
         ("time_limit", "1-12", "1d12h"),
         ("time_limit", "2:00:00", "2h"),
-        ("time_limit", "“2h”", "2h"),
         ("time_limit", "UNLIMITED", "none"),
         ("time_limit", "infinite", "none"),
         ("resources.memory", "64\u{a0}G", "64GiB"),
