@@ -34,7 +34,8 @@ use toml::de::{DeTable, DeValue};
 use yard_common::ErrorCode;
 use yard_common::decode::{self, LookAlike, TextDecodeError};
 use yard_common::format_duration;
-use yard_common::spec::problem::{Problem, escaped_excerpt};
+use yard_common::diagnostic::{Diagnostic, render_problems};
+use yard_common::spec::problem::escaped_excerpt;
 use yard_common::spec::time::DurationMs;
 use yard_common::spec::tree::{Location, Origin};
 
@@ -62,14 +63,14 @@ pub enum ConfigError {
         /// Name of the file.
         file: String,
         /// The problems, at most `CONFIG_PROBLEMS_MAX`.
-        problems: Vec<Problem>,
+        problems: Vec<Diagnostic>,
     },
 }
 
 impl ConfigError {
     /// The problems with individual settings. Empty for read and syntax errors.
     #[must_use]
-    pub fn problems(&self) -> &[Problem] {
+    pub fn problems(&self) -> &[Diagnostic] {
         match self {
             ConfigError::Problems { problems, .. } => problems,
             ConfigError::File(_) | ConfigError::Syntax { .. } => &[],
@@ -77,10 +78,8 @@ impl ConfigError {
     }
 }
 
-fn format_problems(file_name: &str, problems: &[Problem]) -> String {
-    let lines: Vec<String> =
-        problems.iter().map(|problem| format!("{file_name}:{problem}")).collect();
-    lines.join("\n")
+fn format_problems(file_name: &str, problems: &[Diagnostic]) -> String {
+    render_problems(problems, /* omitted_count */ 0, Some(file_name), None).trim_end().into()
 }
 
 /// Reads a configuration file. `build` must request every valid key, and may return `None` only if
@@ -174,8 +173,8 @@ pub fn list_settings<T>(build: impl FnOnce(&mut Section<'_>) -> T) -> Vec<Settin
 /// If `problem` is about an unknown key that is valid in another table, rewords it to name that
 /// table. This mistake is common, since a line that is appended to a file belongs to the last
 /// table.
-fn reword_if_misplaced(problem: &mut Problem, settings: &[Setting]) {
-    if problem.code != ErrorCode::UnknownField {
+fn reword_if_misplaced(problem: &mut Diagnostic, settings: &[Setting]) {
+    if problem.error_code() != Some(ErrorCode::UnknownField) {
         return;
     }
     let unknown_key = problem.field.rsplit('.').next().unwrap_or_default();
@@ -219,7 +218,7 @@ pub struct Section<'a> {
     next_description: &'static str,
     /// The settings that were requested so far, in all tables.
     settings: &'a mut Vec<Setting>,
-    problems: &'a mut Vec<Problem>,
+    problems: &'a mut Vec<Diagnostic>,
 }
 
 impl<'a> Section<'a> {
@@ -586,14 +585,14 @@ impl<'a> Section<'a> {
         fix: &str,
     ) {
         if self.problems.len() < CONFIG_PROBLEMS_MAX {
-            self.problems.push(Problem {
-                code,
+            self.problems.push(Diagnostic {
+                code: Some(code.to_string()),
                 at: location,
                 field: format!("{}{key}", self.key_prefix),
                 value: escaped_excerpt(value),
                 message: message.into(),
-                nearest: None,
                 fix: fix.into(),
+                ..Diagnostic::default()
             });
         }
     }
@@ -613,14 +612,15 @@ impl<'a> Section<'a> {
                 Some(nearest) => format!("write {nearest}"),
                 None => format!("remove it; valid settings are {valid_keys}"),
             };
-            self.problems.push(Problem {
-                code: ErrorCode::UnknownField,
+            self.problems.push(Diagnostic {
+                code: Some(ErrorCode::UnknownField.to_string()),
                 at: location_of(self.file_text, key.span().start),
                 field: format!("{}{}", self.key_prefix, escaped_excerpt(name)),
                 value: String::new(),
                 message: "there is no such setting".into(),
                 nearest: nearest.map(String::from),
                 fix,
+                ..Diagnostic::default()
             });
         }
     }

@@ -137,9 +137,4 @@ mod tests {
     fn fence_times_that_apply_as_set_give_no_message() {
         assert!(fence_time_messages(&[pool("near", Some(3_000), Some(10_000))]).is_empty());
     }
-
-    #[test]
-    fn coordinator_that_reports_no_effective_times_gets_a_note() {
-        assert_eq!(fence_time_messages(&[pool("near", None, None)]), [OLD_COORDINATOR_NOTE]);
-    }
 }

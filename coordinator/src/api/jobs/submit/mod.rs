@@ -176,7 +176,7 @@ impl Api {
                 .await
                 .map_err(|refusal| self.retryable_if_outdated(refusal, &initial_view, &parsed))?
         };
-        let to_proto = |yard_common::spec::Warning { field, message, fix, .. }| Warning {
+        let to_proto = |yard_common::Diagnostic { field, message, fix, .. }| Warning {
             field,
             message,
             fix,
