@@ -19,7 +19,7 @@ use yard_agent_shim::shim::record::RecordedState;
 use yard_agent_shim::shim::{read_checkpoint, read_progress};
 use yard_common::id::BootId;
 use yard_common::state::AssignmentState;
-use yard_common::version::parse_version;
+use yard_common::version::check_peer;
 use yard_core::agent::{
     AssignmentId, AssignmentRecord, ObservedShim, PersistentState, ShimInstruction,
 };
@@ -29,8 +29,6 @@ use yard_core::agent::{
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long one `poll` waits for a shim's message, before the shim's lock is checked again.
 const POLL_TIMEOUT_MS: u8 = 20;
-/// The oldest version of a shim that can be adopted while it has processes.
-const SHIM_VERSION_MIN: [u32; 3] = [0, 26, 0];
 
 /// The assignments that earlier agents left on the node.
 #[derive(Debug, Default)]
@@ -113,7 +111,7 @@ pub(super) fn scan_shim_directories(
 
 /// Refuses a shim that is too old. A shim that is dead or has not responded has no version here.
 fn check_version(id: AssignmentId, state: &ShimState) -> Result<(), DriverError> {
-    let is_too_old = parse_version(&state.version).is_some_and(|it| it < SHIM_VERSION_MIN);
+    let is_too_old = !state.version.is_empty() && check_peer("shim", &state.version).is_err();
     if is_too_old && !state.is_reaped {
         return Err(DriverError::ShimTooOld { id, version: state.version.clone() });
     }
@@ -217,8 +215,8 @@ mod tests {
     use yard_agent_base::shim_dir::{AGENT_SOCKET, LOCK_FILE};
     use yard_agent_base::wire::encode_frame;
     use yard_agent_shim::shim::message::ToShim;
-    use yard_common::id::{AllocationId, Generation, Incarnation};
-    use yard_core::agent::{Fence, Sequence};
+    use yard_common::id::{AllocationId, Generation, Incarnation, Sequence};
+    use yard_core::agent::Fence;
 
     /// Scans a node with one live shim, which must receive no command that affects its job.
     fn scan_shim(version: &str, is_reaped: bool) -> Result<usize, DriverError> {

@@ -54,7 +54,7 @@ pub(super) fn detect(
         let (_, program_path) = program_paths.iter().find(|(name, _)| *name == program)?;
         let missing_message = format!("{program} not found in job_path of agent.toml: install it");
         Some(Capability {
-            name: format!("{}.{launch}", capability::LAUNCH).into(),
+            name: format!("launch.{launch}").into(),
             unavailable_reason: program_path.is_none().then(|| missing_message.into()),
             details: program_path.clone().unwrap_or_default().into(),
         })

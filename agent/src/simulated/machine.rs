@@ -27,12 +27,7 @@ pub(super) fn fake_inventory(name: &str) -> Inventory {
         mig: None,
         healthy: true,
     };
-    let mut capabilities = [
-        (capability::FENCING, ""),
-        (capability::GANG_CONNECTIONS, GANG_PORT),
-        (capability::LAUNCH, ""),
-    ];
-    capabilities.sort_unstable();
+    let capabilities = [(capability::FENCING, ""), (capability::GANG_CONNECTIONS, GANG_PORT)];
     let capabilities = capabilities.map(|(name, detail)| Capability {
         name: name.into(),
         details: detail.into(),

@@ -64,7 +64,7 @@ pub async fn connect(
     drop(connection);
     match forwarding_task.await {
         Ok(Err(exec_error)) => Err(exec_error),
-        Ok(Ok(())) | Err(_) => Err(step_error(&error)),
+        Ok(Ok(())) | Err(_) => Err(step_error(error)),
     }
 }
 
@@ -106,7 +106,7 @@ async fn forward_to_relay(mut exec: Exec, stream: DuplexStream) -> Result<(), Er
 }
 
 /// Converts the error of a connection to a job.
-pub fn step_error(error: &StepError) -> Error {
+pub fn step_error(error: StepError) -> Error {
     let kind = match error {
         StepError::Connect(_) | StepError::Disconnected => ErrorKind::Unreachable,
         StepError::Output(_) | StepError::Signals(_) => ErrorKind::Local,

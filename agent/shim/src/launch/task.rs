@@ -267,15 +267,7 @@ impl Sandbox {
             let process = new_process(Some(local_rank), &argv, &variables, log_files)?;
             processes.push(Process { cpu_binding: self.rank_cpu_binding(local_rank), ..process });
         }
-        let events = self.start_events();
-        for event in &events {
-            task_files::record_event(&context.log_files.directory, event);
-        }
-        if let Some(first_process) = processes.first_mut() {
-            let printed_events = events.iter().filter(|event| event.kind != EventKind::Image);
-            let preamble: String = printed_events.map(NodeEvent::log_line).collect();
-            first_process.stderr_preamble = Some(preamble).filter(|text| !text.is_empty());
-        }
+        self.report_start_events(&context.log_files.directory, processes.first_mut());
         Ok(TaskLaunch {
             duty,
             processes,
@@ -319,6 +311,19 @@ impl Sandbox {
             StartMode::FirstRank if is_first_node => ShimDuty::StartsRanks,
             StartMode::Program(_) if is_first_node => ShimDuty::StartsLauncher,
             StartMode::FirstRank | StartMode::Program(_) => ShimDuty::RunsRemoteCommands,
+        }
+    }
+
+    /// Records the events of a task's start, and prints them in the first process's stderr.
+    fn report_start_events(&self, log_directory: &Path, first_process: Option<&mut Process>) {
+        let events = self.start_events();
+        for event in &events {
+            task_files::record_event(log_directory, event);
+        }
+        if let Some(first_process) = first_process {
+            let printed_events = events.iter().filter(|event| event.kind != EventKind::Image);
+            let preamble: String = printed_events.map(NodeEvent::log_line).collect();
+            first_process.stderr_preamble = Some(preamble).filter(|text| !text.is_empty());
         }
     }
 

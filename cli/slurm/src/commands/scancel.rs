@@ -13,6 +13,7 @@ use crate::syntax::job_id::JobRef;
 use crate::syntax::{indices, list, number, signal};
 use futures_util::{StreamExt, stream};
 use yard_proto::v1;
+use yard_sdk::steps::step_error;
 use yard_sdk::{Error, ErrorKind};
 use yard_steps::protocol::StepCommand;
 
@@ -238,7 +239,7 @@ async fn signal_task_or_control_steps(
     let all_steps = None;
     if steps.is_empty()
         && request.recipients == Recipients::Steps
-        && connection.control(all_steps, command).await? == 0
+        && connection.control(all_steps, command).await.map_err(step_error)? == 0
     {
         session.program.warn(&format!(
             "job {} runs no step that could get the signal; use --batch or --full",
@@ -246,7 +247,12 @@ async fn signal_task_or_control_steps(
         ));
     }
     for step in steps {
-        if connection.control(Some(number(step).unwrap_or(u32::MAX)), command).await? == 0 {
+        if connection
+            .control(Some(number(step).unwrap_or(u32::MAX)), command)
+            .await
+            .map_err(step_error)?
+            == 0
+        {
             return Err(Error::new(ErrorKind::NotFound, format!("step {step} is not running"), ""));
         }
     }

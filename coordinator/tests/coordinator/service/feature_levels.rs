@@ -10,6 +10,8 @@ use yard_common::id::FeatureLevel;
 use yard_coordinator::BuildInfo;
 use yard_core::feature;
 use yard_proto::convert::error::ErrorStatus;
+use yard_proto::internal::Hello;
+use yard_proto::internal::agent_message::Payload as ToCoordinator;
 use yard_proto::internal::coordinator_message::Payload as ToAgent;
 use yard_proto::v1;
 use yard_runtime::identity::KeyWithCsr;
@@ -130,5 +132,19 @@ async fn errors_name_the_feature_level_that_a_request_needs() {
     let error = cluster.admin().submit("command: a\nskip_checks: [arguments]").await.unwrap_err();
     let expected_text = format!("needs feature level {}", feature::VERIFIED_RESULTS);
     assert!(error.message().contains(&expected_text), "{error}");
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn agent_from_before_the_last_release_is_refused_with_the_upgrade_step() {
+    let cluster = TestCluster::start().await;
+    let agent = FakeAgent::join_and_keep_alive(&cluster, "n1").await;
+    let ToCoordinator::Hello(hello) = agent.hello(Default::default()) else { unreachable!() };
+    let old_hello = ToCoordinator::Hello(Hello { agent_version: "0.25.0".into(), ..hello });
+    let mut stream = agent.connect_with_first_message(&cluster, old_hello).await;
+    let Some(ToAgent::Goodbye(goodbye)) = stream.receive().await else { panic!("it is welcomed") };
+    assert!(goodbye.reason.contains("the agent has version 0.25.0"), "{goodbye:?}");
+    assert!(goodbye.reason.contains("`yard deploy`"), "{goodbye:?}");
+    drop(stream);
     cluster.stop().await;
 }

@@ -176,11 +176,8 @@ impl Api {
                 .await
                 .map_err(|refusal| self.retryable_if_outdated(refusal, &initial_view, &parsed))?
         };
-        let to_proto = |yard_common::Diagnostic { field, message, fix, .. }| Warning {
-            field,
-            message,
-            fix,
-        };
+        let to_proto =
+            |yard_common::Diagnostic { field, message, fix, .. }| Warning { field, message, fix };
         response.warnings.extend(parse_warnings.into_iter().map(to_proto));
         Ok(response)
     }
