@@ -456,7 +456,7 @@ impl AgentService for FakeCoordinator {
         };
         let membership_log_index = 2;
         let welcome = Welcome {
-            feature_level: yard_core::feature::FEATURE_LEVEL_MIN.0.into(),
+            feature_level: yard_core::feature::FEATURE_LEVEL_MIN.0,
             term: 1,
             member_id: self.id,
             members: Some(self.members(usize::MAX, membership_log_index)),

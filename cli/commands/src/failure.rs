@@ -65,7 +65,7 @@ impl Failure {
     }
 
     /// A failure of an operation on this machine. The message includes the error's chain of causes.
-    pub fn local(error: &dyn std::error::Diagnostic, fix: impl Into<String>) -> Failure {
+    pub fn local(error: &dyn std::error::Error, fix: impl Into<String>) -> Failure {
         Failure::new(exit::FAILED, format_error_chain(error), fix)
     }
 

@@ -66,7 +66,7 @@ pub(crate) async fn restore(
     // Nothing is left to fail once the data directory appears.
     let mut finish = |staging_dir: &Path| {
         let result = key_directory.store().and_then(|()| chown_directory(staging_dir, owner));
-        result.map_err(|failure| failure.message)
+        result.map_err(|failure| failure.diagnostic.message)
     };
     let mut progress = ProgressLine::start();
     let mut on_read = |read_bytes| progress.show_bytes_read("restoring", read_bytes, size_bytes);

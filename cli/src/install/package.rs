@@ -161,7 +161,7 @@ fn remove_daemons() -> Result<(), Failure> {
         // A full disk must not prevent the removal.
         if let Err(failure) = write_purge_list(daemon) {
             let unit_name = daemon.unit_name();
-            let cause = failure.message;
+            let cause = failure.diagnostic.message;
             print_message(&format!("warning: a purge will keep the data of {unit_name}: {cause}"));
         }
     }

@@ -433,7 +433,7 @@ pub(super) async fn wait_for_port(
                     ));
                 }
                 elapsed = note_time;
-                last_reason = failure.message;
+                last_reason = failure.diagnostic.message;
             }
             result => return result,
         }
@@ -472,7 +472,7 @@ pub(super) async fn serve_connections(
                     if !is_transient(failure.exit_code) {
                         return failure;
                     }
-                    let reason = failure.message;
+                    let reason = &failure.message;
                     print_message(&format!("note: a forwarded connection failed: {reason}"));
                 }
             }

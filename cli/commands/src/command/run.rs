@@ -94,7 +94,7 @@ pub(crate) async fn run(
         Err(StopReason::Failed(failure)) => {
             // Write the queued logs first, so that the error is printed after them.
             follower.finish_printing().await?;
-            Err(failure)
+            Err(*failure)
         }
     }
 }
@@ -158,14 +158,14 @@ enum LogCompleteness {
 
 /// Why the command stops following a job that may still be running.
 enum StopReason {
-    Failed(Failure),
+    Failed(Box<Failure>),
     /// The user detached from the job.
     Detached,
 }
 
 impl<E: Into<Failure>> From<E> for StopReason {
     fn from(error: E) -> StopReason {
-        StopReason::Failed(error.into())
+        StopReason::Failed(Box::new(error.into()))
     }
 }
 

@@ -8,8 +8,8 @@ use crate::session::Session;
 use std::path::{Path, PathBuf};
 use yard_common::limits::GANG_NODES_MAX;
 use yard_present::text;
-use yard_sdk::Error;
 use yard_sdk::select::resolve_one;
+use yard_sdk::steps::step_error;
 use yard_steps::client::{self, Connection, Input, Launch, Output, RankPlan, StepNotification};
 use yard_steps::ledger::{Demand, NodeDemand, NodeResources};
 use yard_steps::protocol::{Exit, Grant, Image, JobInfo, MpiProtocol, Variables};
@@ -29,7 +29,7 @@ pub(super) async fn step(global: &GlobalArgs, args: &StepArgs) -> Result<u8, Fai
     let report_wait = || print_message(&format!("step {name} waits for resources of other steps"));
     let wait_max = None;
     let grant = connection.reserve(&name, build_demand(args, &job)?, wait_max, report_wait).await;
-    let grant = grant.map_err(Error::from)?;
+    let grant = grant.map_err(step_error)?;
     launch.ranks = plan_ranks(args, &job, &grant);
     let mut output = Output::standard_streams(launch.ranks.len());
     if args.label {
@@ -54,7 +54,7 @@ pub(super) async fn step(global: &GlobalArgs, args: &StepArgs) -> Result<u8, Fai
         StepNotification::TimedOut | StepNotification::WaitExpired { .. } => None,
     };
     let result = client::run(connection, (&job, &grant), launch, output, describe).await;
-    Ok(result.map_err(Error::from)?.outcome.exit.map_or(exit::NO_STATUS, exit_code))
+    Ok(result.map_err(step_error)?.outcome.exit.map_or(exit::NO_STATUS, exit_code))
 }
 
 /// Connects to the job that `--job` selects, or else to the job in which this process runs.
@@ -64,14 +64,14 @@ async fn connect(global: &GlobalArgs, args: &StepArgs) -> Result<(Connection, Jo
         let selected = resolve_one(&session, selector).await?;
         return Ok(yard_sdk::steps::connect(&session, selected.job, selected.only_task()?).await?);
     }
-    let Some(mut connection) = Connection::to_own_job().map_err(Error::from)? else {
+    let Some(mut connection) = Connection::to_own_job().map_err(step_error)? else {
         let fix = "run it in a job with `launch: steps`, or name such a job with --job";
         return Err(Failure::usage(
             "cannot start a step: this process is not in a job with steps",
             fix,
         ));
     };
-    let job = connection.describe().await.map_err(Error::from)?;
+    let job = connection.describe().await.map_err(step_error)?;
     Ok((connection, job))
 }
 

@@ -8,7 +8,6 @@ use yard_runtime::files;
 use yard_runtime::seal::SealingKey;
 use yard_steps::protocol::Variables;
 
-const KEY_FILE: &str = "slurm.key";
 const KEY_FILE_BYTES_MAX: usize = 1_024;
 const SEALING_CONTEXT: &[u8] = b"slurm environment";
 
