@@ -92,7 +92,7 @@ pub(crate) fn details_from_yaml(yaml: &str) -> AssignmentDetails {
 }
 
 /// Replaces the job file with a launch spec, as coordinators compile it.
-fn with_launch_spec(details: AssignmentDetails) -> AssignmentDetails {
+pub(crate) fn with_launch_spec(details: AssignmentDetails) -> AssignmentDetails {
     let nodes = details.nodes.iter();
     let nodes: Vec<_> = nodes
         .map(|node| launch::GangNode {
@@ -540,8 +540,7 @@ impl AgentProcess {
         self.send_line(&format!("acknowledged {last_sequence}"));
     }
 
-    /// Sends `desired` and `details` unchanged. Unlike [`TestNode::send_desired_set`], it does not
-    /// compile job files into launch specs.
+    /// Sends `desired` and `details`, whose job files are first compiled into launch specs.
     pub(crate) fn send_desired_set(
         &mut self,
         desired: &DesiredSet,
@@ -550,7 +549,8 @@ impl AgentProcess {
         let to_hex =
             |bytes: Vec<u8>| bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
         let desired = to_hex(minicbor::to_vec(desired).unwrap());
-        let details = to_hex(minicbor::to_vec(details).unwrap());
+        let details = details.iter().map(|(id, details)| (*id, with_launch_spec(details.clone())));
+        let details = to_hex(minicbor::to_vec(details.collect::<Vec<_>>()).unwrap());
         self.send_line(&format!("desired {desired} {details}"));
     }
 

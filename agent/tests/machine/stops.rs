@@ -5,7 +5,7 @@
 use crate::machine::harness::{
     AgentProcess, DataDirectory, FIRST_TASK, ONE_HOUR_MS, ReportLog, TestNode, assignment_id,
     desired_entry, desired_set, details_from_yaml, eventually, is_alive, lease_valid_for,
-    single_task_chain,
+    single_task_chain, with_launch_spec,
 };
 use yard_agent_base::logs::{StreamKind, WriterId};
 use yard_common::ExitCause;
@@ -184,7 +184,10 @@ async fn no_rank_starts_without_a_lease() {
     let desired =
         desired_set(Generation(1), vec![desired_entry(1, single_task_chain(), DesiredPhase::Run)]);
     driver
-        .apply_desired_set(desired, vec![(assignment_id(1), details_from_yaml("command: 'true'"))])
+        .apply_desired_set(
+            desired,
+            vec![(assignment_id(1), with_launch_spec(details_from_yaml("command: 'true'")))],
+        )
         .await
         .unwrap();
     let record_path = crate::machine::harness::shim_directory(data_dir.path(), 1).join("record");
