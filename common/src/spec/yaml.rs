@@ -19,7 +19,8 @@ pub fn is_keyword(text: &str) -> bool {
 #[must_use]
 pub fn inline(text: &str) -> String {
     // The job file parser refuses more unquoted texts than other parsers misread, such as `08:30`.
-    if is_keyword(text) || check_unambiguous(text).is_err() {
+    // It also refuses the lone dash in `[cat -]`.
+    if is_keyword(text) || check_unambiguous(text).is_err() || text.ends_with(" -") {
         return quoted(text);
     }
     serde_saphyr::quote_scalar(text).into_owned()
@@ -50,7 +51,7 @@ mod tests {
     #[test]
     fn only_strings_that_a_parser_could_misread_are_quoted() {
         let texts = "no,1e3,010,12:30,08:30,1.50,none,Null,~,2027-01-31,99999999999999999999,a #b";
-        for text in texts.split(',') {
+        for text in texts.split(',').chain(["cat -"]) {
             assert_eq!(inline(text), format!("\"{text}\""));
         }
         for text in ["python3 train.py", "--lr=0.1", "h100:8", "/data/größe"] {
