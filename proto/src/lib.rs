@@ -1,7 +1,7 @@
 //! The generated gRPC types, clients and servers. Clients link this crate, so it does not depend on
 //! `yard-core`; conversions of core types are in `yard-convert`.
 //!
-//! - [`v1`] is the public API. It is stable: fields are only ever added.
+//! - [`v1`] is the public API. The changelog names any call that it loses.
 //! - [`internal`] is the protocol among agents, coordinators and services.
 //! - [`convert`] converts between messages and the types of `yard-common`, and encodes errors.
 //! - [`rpcs`] lists every RPC, so that tests can check that the table of permissions is complete.
@@ -10,8 +10,8 @@
 //! - [`unary`] is the shared implementation of all unary calls.
 //! - `limits` has the limits that this crate enforces.
 //!
-//! **Invariants:** no input causes a panic; a published field or call never changes
-//! (`compatibility` checks this against `published.txt`).
+//! **Invariants:** no input causes a panic; a field or call that the last release uses never
+//! changes (`compatibility` compares them with `published.txt`).
 #![forbid(unsafe_code)]
 
 #[cfg(test)]

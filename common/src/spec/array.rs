@@ -432,10 +432,6 @@ impl Sweep {
     pub(super) fn typed_values(&self) -> impl Iterator<Item = &ParamValue> {
         self.typed_values.iter().flatten()
     }
-
-    pub(super) fn remove_typed_values(&mut self) {
-        self.typed_values.iter_mut().for_each(Vec::clear);
-    }
 }
 
 impl SpecValue for Sweep {

@@ -185,11 +185,9 @@ impl JobSpec {
         params.iter().map(|(name, value)| (name.as_str(), value.as_str().to_string())).collect()
     }
 
-    /// The canonical form for old agents, which parse the job's text instead of a launch spec. The
-    /// rows of `array.each` are replaced by a dummy value.
-    ///
-    /// The fields that only coordinators use are omitted, because an old agent would reject the job
-    /// if those fields contained an unknown key or name. Of `retry`, only `retry.on` is kept.
+    /// The canonical form that agents receive, and from which they read the job's mounts. The rows
+    /// of `array.each` are replaced by a dummy value, and the fields that only coordinators use are
+    /// omitted: the last release's agent would reject the new ones.
     #[must_use]
     pub fn to_json_for_agents(&self) -> String {
         const COORDINATOR_ONLY_FIELDS: [&str; 13] = [
@@ -214,28 +212,9 @@ impl JobSpec {
         if let Some(batch) = &mut fields.batch {
             batch.max_failed_items = scalar::Count::SMALLEST;
         }
-        parameter::remove_typed_values(&mut fields);
-        if let Some(search) = &mut fields.search {
-            // Reset `pass` to its default, so that it is omitted. No agent needs the field, because
-            // the launch spec already has the arguments of a trial.
-            search.pass = search::Pass::Env;
-        }
-        // Older agents cannot read `retry_trials`. Remove `extends` too, because a grid search with
-        // `extends` is valid only if it has `retry_trials`.
-        if let Some(search) = fields.search.as_mut().filter(|search| search.retry_trials.is_some())
-        {
-            search.retry_trials = None;
-            search.extends = None;
-        }
         let mut json = fields.write_record(JsonDetail::NonDefaultFields);
         if let Json::Map(fields) = &mut json {
-            fields.retain_mut(|(key, value)| match (key.as_str(), value) {
-                ("retry", Json::Map(retry)) => {
-                    retry.retain(|(key, _)| key == "on");
-                    !retry.is_empty()
-                }
-                (key, _) => !COORDINATOR_ONLY_FIELDS.contains(&key),
-            });
+            fields.retain(|(key, _)| !COORDINATOR_ONLY_FIELDS.contains(&key.as_str()));
         }
         json.to_string()
     }

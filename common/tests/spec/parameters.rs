@@ -53,7 +53,6 @@ fn a_quoted_boolean_stays_a_string_when_a_sweep_becomes_an_array() {
     let array = parse(&format!("command: a\narray: {{each: {}}}", sweep.parameter_rows_json()));
     // This would be `Some` if the value had become a Boolean.
     assert_eq!(array.row_with_booleans(0), None);
-    assert!(sweep.without_parameter_types().is_some());
 }
 
 #[test]
@@ -70,18 +69,16 @@ fn a_job_stored_without_types_infers_only_numbers_and_booleans() {
 }
 
 #[test]
-fn only_values_that_text_cannot_express_need_a_newer_cluster() {
-    for (fields, needs_types, has_removable_types) in [
-        ("x: [1, 1e-4, true, adam, 'a,b'], y: 0.1..0.5 by 0.1, pass: flags", false, false),
-        (r#"x: [1, a b, "[1,2]"], pass: hydra"#, false, false),
-        ("x: ['3.10']", true, true),
-        ("x: ['a,b'], pass: hydra", true, false),
-        ("x: [null]", true, false),
-        ("x: [1], pass: argparse", true, false),
+fn only_values_that_text_cannot_express_are_stored_with_types() {
+    for (fields, needs_types) in [
+        ("x: [1, 1e-4, true, adam, 'a,b'], y: 0.1..0.5 by 0.1, pass: flags", false),
+        (r#"x: [1, a b, "[1,2]"], pass: hydra"#, false),
+        ("x: ['3.10']", true),
+        ("x: ['a,b'], pass: hydra", true),
+        ("x: [null]", true),
+        ("x: [1], pass: argparse", true),
     ] {
-        let spec = parse(&search_yaml(fields));
-        assert_eq!(spec.needs_parameter_types(), needs_types, "{fields}");
-        assert_eq!(spec.without_parameter_types().is_some(), has_removable_types, "{fields}");
+        assert_eq!(parse(&search_yaml(fields)).needs_parameter_types(), needs_types, "{fields}");
     }
 }
 

@@ -162,8 +162,7 @@ impl<'a> LogReader<'a> {
     }
 
     /// Limits positions from a URL to the sizes of their streams, and omits those of unknown
-    /// streams. An agent before 0.17.1 takes an offset beyond the size as proof that the job has
-    /// truncated its log, and shifts the log's offsets.
+    /// streams.
     async fn clamp_to_stream_sizes(
         self,
         request: &v1::LogsRequest,

@@ -173,13 +173,8 @@ impl JobSpec {
     /// The parameters of all tasks, as a JSON value for `array.each`. Their types are preserved.
     #[must_use]
     pub fn parameter_rows_json(&self) -> String {
-        // Add types only if the job already needs support for them. Otherwise its cluster may be
-        // too old to accept them.
-        let may_add_types = self.needs_parameter_types();
-        let is_plain_text =
-            |value: &ParamValue| !may_add_types || value.survives_inference_in_row();
         let to_cell = |(name, value): (String, ParamValue)| {
-            if is_plain_text(&value) {
+            if value.survives_inference_in_row() {
                 (name, Json::Text(value.to_text()))
             } else {
                 (name, write_values(&[], &[value], JsonDetail::NonDefaultFields))
@@ -190,28 +185,11 @@ impl JobSpec {
         Json::List((0..self.task_count().unwrap_or(0)).map(to_row).collect()).to_string()
     }
 
-    /// Whether the job needs the support for parameter types that version 0.14.0 added. It does if
-    /// it stores typed values, or has `search.pass: argparse`. Earlier versions cannot read it.
+    /// Whether the job stores typed values, or has `search.pass: argparse`.
     #[must_use]
     pub fn needs_parameter_types(&self) -> bool {
         self.search.as_ref().is_some_and(|search| search.pass == Pass::Argparse)
             || self.stored_typed_values().next().is_some()
-    }
-
-    /// This job without its typed values, for versions before 0.14.0: all parameters are passed as
-    /// untyped text. `None` if the job has no types to remove, or if it has anything else that
-    /// those versions reject, such as a list.
-    #[must_use]
-    pub fn without_parameter_types(&self) -> Option<JobSpec> {
-        let is_scalar = |value: &ParamValue| {
-            matches!(value, ParamValue::Bool(_) | ParamValue::Number(_) | ParamValue::Text(_))
-        };
-        if !self.needs_parameter_types() || !self.stored_typed_values().all(is_scalar) {
-            return None;
-        }
-        let mut fields = self.fields.clone();
-        remove_typed_values(&mut fields);
-        JobSpec::from_fields(&fields).ok().filter(|spec| !spec.needs_parameter_types())
     }
 
     fn stored_typed_values(&self) -> impl Iterator<Item = &ParamValue> {
@@ -221,16 +199,6 @@ impl JobSpec {
             .flat_map(|param| &param.typed_values)
             .chain(self.sweep.iter().flat_map(|sweep| sweep.typed_values()))
             .chain(rows.flat_map(|each| each.typed_values()))
-    }
-}
-
-/// Removes the stored types from a sweep or a search, so that only the values' texts remain.
-pub(super) fn remove_typed_values(fields: &mut JobFields) {
-    if let Some(sweep) = &mut fields.sweep {
-        sweep.remove_typed_values();
-    }
-    if let Some(search) = &mut fields.search {
-        search.params.remove_typed_values_if(|_| true);
     }
 }
 
