@@ -1,17 +1,17 @@
 //! Members whose state is outdated reject no command.
 
 use crate::replication::cluster::start_three_members;
-use crate::replication::support::{ADMIN, Member, TestNetwork};
-use yard_common::id::PrincipalId;
+use crate::replication::support::{Member, TestNetwork};
+use yard_common::id::NodeId;
 use yard_coordinator::env::{Crash, MemoryDisk};
 use yard_coordinator::proposer::ProposeError;
-use yard_core::command::{AccessCommand, Command};
+use yard_core::command::{Actor, Command, NodeCommand};
 
 /// Proposes a command that the cluster's feature level allows, and this member's state does not.
 async fn assert_defers_to_the_leader(member: &Member) {
-    let command = Command::Access(AccessCommand::RevokeUser(PrincipalId(0)));
+    let command = Command::Node(NodeCommand::SetStreamFault { node: NodeId(0), reason: None });
     assert!(member.handle.check_feature_level(&command).is_err(), "the state must be outdated");
-    let result = member.handle.propose(ADMIN, None, &command).await;
+    let result = member.handle.propose(Actor::Leader, None, &command).await;
     assert!(matches!(result, Err(ProposeError::NotLeader { .. })), "{result:?}");
 }
 
