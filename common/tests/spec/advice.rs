@@ -2,7 +2,7 @@
 //! spellings are accepted.
 
 use crate::parse_valid;
-use yard_common::spec::JobSpec;
+use yard_common::spec::{Draft, JobSpec};
 
 /// Each case has the path of a field, an invalid value, and the expected suggestions in order. An
 /// actual suggestion may be spelled differently, but must parse to the same job spec as the
@@ -164,5 +164,14 @@ fn alternative_spellings_are_stored_in_canonical_form() {
     ] {
         let json = parse_valid(&job_with_field(path, input)).to_json();
         assert!(json.contains(stored_json), "{path}: {input}: {json}");
+    }
+}
+
+#[test]
+fn typographic_quotes_in_names_and_structured_values_are_rejected() {
+    for field in ["time_limit: “2h”", "name: ‘a’", "resources: { gpus: «a100:2» }"] {
+        let yaml = format!("command: a\n{field}");
+        let problems = Draft::read(yaml.as_bytes(), None).validate().unwrap_err();
+        assert!(problems.to_string().contains("has typographic quotes"), "{problems}");
     }
 }

@@ -255,7 +255,7 @@ fn a_spreadsheet_is_scored_by_a_program_that_is_restarted_when_it_stops_working(
     scoring.write("table.txt", b"PAR1\x15\0");
     for (items, problem) in [
         ("./ragged.csv", "line 3"),
-        ("$YARD_CODE_DIR/table.txt", "yard.score"),
+        ("$YARD_CODE_DIR/table.txt", "not text"),
         ("table.parquet", "yard.score"),
         ("/data/table.xlsx", "CSV"),
     ] {

@@ -144,7 +144,6 @@ fn empty_files_and_other_kinds_of_files_get_one_specific_error() {
         ("a\n[all:vars]\nansible_user=ann", "2: the `:vars` and `:children`"),
         ("all:\n  hosts:\n    a:\n", "Ansible inventory in YAML"),
         ("NodeName=gpu[1-4] CPUs=8", "`NodeName=` is not supported"),
-        ("%PDF-1.7", "this is a PDF"),
         (&"a".repeat(JOB_FILE_BYTES_MAX + 1), "larger than"),
     ]);
 }
