@@ -69,8 +69,15 @@ impl<'a> SimulatedStreamHandler<'a> {
         let mut outbound = OutboundStream { outbound_tx, sent_batch_count: 0 };
         let Ping { held_lease_id, fence, .. } = self.ping_message(outbound.sent_batch_count)?;
         let inventory = self.machine().inventory.to_payload()?;
-        let hello =
-            Hello { inventory, fence, held_lease_id, reads_packed_gang: true, ..Hello::default() };
+        let agent_version = self.machine().inventory.version.clone();
+        let hello = Hello {
+            agent_version,
+            inventory,
+            fence,
+            held_lease_id,
+            reads_packed_gang: true,
+            ..Hello::default()
+        };
         outbound.send(Outbound::Hello(hello)).await?;
         let to_stream_error = |status| StreamError::Status(Box::new(status));
         let mut inbound = Box::pin(stream::open(self.cluster, route, outbound_rx))
