@@ -107,14 +107,17 @@ mod tests {
         let managed = "checkpoint checkpoint.chunks checkpoint.managed";
         for (fields, expected) in [
             ("nodes: 2\nlaunch: horovod\ncode: .\ninputs: {a: /a}\nspares: 1", ""),
-            ("nodes: 2\npreflight: true\nimage: debian\nsecrets: [a]", "gang images secrets"),
+            ("nodes: 2\npreflight: true\nimage: debian\nsecrets: {A: a}", "gang images secrets"),
             ("code: .\npython: uv.lock", "packages packages.locked"),
             ("outputs: [a]\nlaunch: steps", "save steps"),
             ("tracker: wandb", "metrics"),
             ("checkpoint: {dir: /c}\narray: 0-3", "checkpoint checkpoint.tasks"),
             ("checkpoint: {dir: /c, resume_flag: --from}", "checkpoint checkpoint.resume"),
             ("checkpoint: {path: out}\ncode: .", &format!("{managed} checkpoint.path save")),
-            ("checkpoint: {restore: own}", &format!("{managed} checkpoint.own save")),
+            (
+                "checkpoint: {restore: own, mode: published}",
+                &format!("{managed} checkpoint.own save"),
+            ),
         ] {
             let spec = JobSpec::from_yaml(&format!("command: a\n{fields}"))
                 .unwrap_or_else(|problems| panic!("{problems}"));

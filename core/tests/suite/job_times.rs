@@ -27,15 +27,9 @@ fn a_new_time_limit_is_sent_to_the_nodes_that_enforce_it() {
         let adjustment = JobAdjustment { time_limit_ms: Some(90_000), ..JobAdjustment::default() };
         cluster.apply_job_command(JobCommand::Adjust { job, adjustment });
         let (new_generation, new_limit_ms) = generation_and_limit(&cluster);
-        if level == feature::replay::INITIAL {
-            // At the feature level of the first release, nodes do not receive the limit, so the
-            // desired set does not change.
-            assert_eq!((old_limit_ms, new_limit_ms), (None, None));
-            assert_eq!(new_generation, old_generation);
-        } else {
-            assert_eq!((old_limit_ms, new_limit_ms), (Some(50_000), Some(90_000)));
-            assert!(new_generation > old_generation);
-        }
+        assert_eq!((old_limit_ms, new_limit_ms), (Some(50_000), Some(90_000)));
+        // A log of the first release is replayed without a new desired set.
+        assert_eq!(new_generation > old_generation, level != feature::replay::INITIAL);
     }
 }
 

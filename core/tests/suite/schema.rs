@@ -36,6 +36,9 @@ fn sample_state(level: FeatureLevel) -> State {
         Actor::Leader,
         Command::Cluster(ClusterCommand::SetVoters { voters, new_voters }),
     );
+    if level >= feature::VERIFIED_RESULTS {
+        add_rejections(&mut cluster);
+    }
     add_pools_and_queues(&mut cluster);
     if level >= feature::replay::POOL_VOLUMES {
         add_pool_volumes(&mut cluster);
@@ -80,9 +83,6 @@ fn sample_state(level: FeatureLevel) -> State {
     }
     add_records_of_other_suites(&mut cluster, level);
     add_checkpoint_catalog_fields(&mut cluster);
-    if level >= feature::VERIFIED_RESULTS {
-        add_rejections(&mut cluster);
-    }
     complete_digest(&mut cluster);
     cluster.state
 }

@@ -4,8 +4,6 @@
 //! - A *detail* is the message that describes an assignment to its agent.
 //! - A task's *user index* is its array index, as written in the job file. Its *position* counts
 //!   from 0 without gaps, so the two differ only if the array's indices have gaps.
-//! - If only one task of an array fits at a time, the scheduler places half of the queued tasks as
-//!   one chain.
 
 use yard_common::gpu::{GpuDevice, WHOLE_GPU_PARTS};
 use yard_common::id::*;
@@ -135,11 +133,22 @@ impl TestCluster {
 
     /// Runs and commits one round of the scheduler, and returns the new allocations.
     fn schedule(&mut self) -> Vec<AllocationId> {
+        self.commit_changed_plan(|_| ())
+    }
+
+    /// Places the first two tasks of an array as one chain. The scheduler itself builds chains only
+    /// after a task has finished.
+    fn schedule_chain_of_two(&mut self) -> AllocationId {
+        self.commit_changed_plan(|plan| plan.placements[0].tasks[0].len = 2)[0]
+    }
+
+    fn commit_changed_plan(&mut self, change: impl FnOnce(&mut Plan)) -> Vec<AllocationId> {
         let inputs = SchedulerInputs::default();
         let state_snapshot = self.state.clone();
         let cache = &mut Cache::default();
-        let plan_result = plan(cache, &state_snapshot, self.now_ms, &inputs, WorkBudget::UNLIMITED);
-        match self.apply_ok(Actor::Leader, Command::Plan(plan_result.plan)) {
+        let mut round = plan(cache, &state_snapshot, self.now_ms, &inputs, WorkBudget::UNLIMITED);
+        change(&mut round.plan);
+        match self.apply_ok(Actor::Leader, Command::Plan(round.plan)) {
             Reply::PlanApplied { placements } => {
                 placements.into_iter().map(Result::unwrap).collect()
             }
@@ -346,7 +355,7 @@ fn tasks_are_reported_by_user_index() {
     );
     assert_eq!(event_bodies.len(), 2, "{event_bodies:?}");
 
-    let allocation = cluster.schedule()[0];
+    let allocation = cluster.schedule_chain_of_two();
     let assignment = AssignmentId { allocation, group_index: 0 };
     let detail = cluster.detail(node, assignment).unwrap();
     // Each pair is a task's position and its user index.
@@ -355,7 +364,7 @@ fn tasks_are_reported_by_user_index() {
         .iter()
         .map(|task| (task.tasks.unwrap().first, task.first_user_index))
         .collect();
-    assert_eq!(tasks, [(0, 0), (1, 8)], "the chain has half of the tasks");
+    assert_eq!(tasks, [(0, 0), (1, 8)]);
 
     // The first task of the chain runs while the second waits. The first then fails, and is
     // reported with its exit cause.
@@ -402,7 +411,7 @@ fn the_detail_of_a_parameter_sweep_has_the_parameters_of_each_task() {
     let node = cluster.join_node("n1", 0);
     let yaml = "command: train\nresources: { cpus: 8 }\nsweep: { LR: [0.1, 0.2], SEED: 0..1 }\n";
     let id = cluster.submit(yaml);
-    let allocation = cluster.schedule()[0];
+    let allocation = cluster.schedule_chain_of_two();
     let assignment = AssignmentId { allocation, group_index: 0 };
     let detail = cluster.detail(node, assignment).unwrap();
     let task_parameters: Vec<_> = detail
@@ -419,7 +428,6 @@ fn the_detail_of_a_parameter_sweep_has_the_parameters_of_each_task() {
     let expected = [(0, "LR=0.1 SEED=0"), (1, "LR=0.1 SEED=1")];
     let expected: Vec<_> =
         expected.iter().map(|(index, text)| (*index, (*text).to_string())).collect();
-    // Only two tasks are sent, since the chain has half of the tasks.
     assert_eq!(task_parameters, expected);
     assert_eq!(cluster.job_message(id).task_count, 4);
 }
