@@ -221,8 +221,8 @@ pub struct Notification {
     #[n(1)]
     pub wall_ms: u64,
     /// For a hang, the rank that the others wait for. It is stored here, because the hung attempt
-    /// may be gone by the time of the delivery. Always `None` below `feature::replay::AUTO_RESUME`, where
-    /// no hang is recorded.
+    /// may be gone by the time of the delivery. Always `None` below `feature::replay::AUTO_RESUME`,
+    /// where no hang is recorded.
     #[n(2)]
     pub culprit: Option<Box<crate::watchdog::Culprit>>,
 }

@@ -16,7 +16,7 @@ const KNOWN_CYCLES: &[(&str, &str)] = &[
     ("cli/slurm", "commands job options status step submit"),
     ("client/present", "csv json output view"),
     ("client/sdk", "checkpoint_advice draft"),
-    ("client/sdk", "cluster context coordinator_cache credential error ssh_tunnel"),
+    ("client/sdk", "cluster credential"),
     ("common", "gpu limits"),
     (
         "coordinator",

@@ -702,18 +702,18 @@ mod tests {
         let error = parse_config(text).unwrap_err();
         assert_eq!(
             error.to_string(),
-            "yard.toml:1:1  listen  [Y1007]\n    this setting is required\n    \
-             fix: add listen = \"0.0.0.0:7100\"\n\
-             yard.toml:1:1  lisen  [Y1002]\n    there is no such setting\n    \
-             did you mean listen?\n    fix: write listen\n\
-             yard.toml:2:10  peers = here  [Y1004]\n    invalid socket address syntax\n    \
-             fix: write addresses such as \"10.0.0.1:7100\"\n\
-             yard.toml:3:10  strict = 1  [Y1003]\n    wrong value type: integer\n    \
-             fix: write true or false\n\
-             yard.toml:5:8  lease.time = long  [Y1004]\n    this is not a duration; \
-             write for example 90m, 2d, 1h30m, 1-12:00:00 or P7D\n    \
-             fix: write a duration such as \"3s\"\n\
-             yard.toml:6:11  lease.retries = 11  [Y1005]\n    the value is out of range\n    \
+            "yard.toml:1:1  listen  [Y1007]\n  this setting is required\n  \
+             fix: add listen = \"0.0.0.0:7100\"\n\n\
+             yard.toml:1:1  lisen  [Y1002]\n  there is no such setting\n  \
+             did you mean listen?\n  fix: write listen\n\n\
+             yard.toml:2:10  peers = here  [Y1004]\n  invalid socket address syntax\n  \
+             fix: write addresses such as \"10.0.0.1:7100\"\n\n\
+             yard.toml:3:10  strict = 1  [Y1003]\n  wrong value type: integer\n  \
+             fix: write true or false\n\n\
+             yard.toml:5:8  lease.time = long  [Y1004]\n  this is not a duration; \
+             write for example 90m, 2d, 1h30m, 1-12:00:00 or P7D\n  \
+             fix: write a duration such as \"3s\"\n\n\
+             yard.toml:6:11  lease.retries = 11  [Y1005]\n  the value is out of range\n  \
              fix: write a number from 0 to 10"
         );
     }

@@ -49,11 +49,6 @@ use yard_agent_sys as sys;
 use yard_common::id::{AttemptNumber, JobId, TaskIndex};
 use yard_common::limits::{LOG_READ_BYTES_MAX, LOG_STREAMS_MAX};
 
-/// The name of the file with an attempt's findings ([`yard_core::launch::Finding`]). It is not
-/// listed as a stream, so users do not see it in the logs: what a single node observes does not
-/// always justify a warning.
-pub const FINDINGS_FILE: &str = "findings";
-
 /// Identifies the writer of a stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum WriterId {
@@ -196,7 +191,7 @@ impl AttemptLogs {
 
     /// Opens the attempt's findings for reading; `None` if there are none.
     pub fn open_findings(&self) -> Option<LogStreamReader> {
-        self.open_unlisted(FINDINGS_FILE)
+        self.open_unlisted(crate::task_files::FINDINGS_FILE)
     }
 
     /// Opens the records of the attempt's steps for reading; `None` if there are none.

@@ -4,7 +4,6 @@
 //! following a symlink that a user planted.
 
 use crate::account::Account;
-use crate::logs::FINDINGS_FILE;
 use crate::prepare_error::PrepareError;
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
@@ -77,6 +76,11 @@ impl TaskLogFiles {
         [self.directory.join(format!("{writer}.out")), self.directory.join(format!("{writer}.err"))]
     }
 }
+
+/// The name of the file with an attempt's events and findings ([`yard_core::launch::Finding`]). It
+/// is not listed as a stream, so users do not see it in the logs: what a single node observes does
+/// not always justify a warning.
+pub const FINDINGS_FILE: &str = "findings";
 
 /// Records an event in the findings file of the attempt with this log directory.
 pub fn record_event(log_directory: &Path, event: &NodeEvent) {

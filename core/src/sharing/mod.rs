@@ -151,7 +151,8 @@ pub enum SharingCommand {
     },
 }
 
-/// The part of a scheduler's plan that requires the feature level [`crate::feature::replay::SHARING`].
+/// The part of a scheduler's plan that requires the feature level
+/// [`crate::feature::replay::SHARING`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct PolicyDecisions {
     /// Jobs that switch to another of their alternative resource requests, each with the index of

@@ -25,8 +25,8 @@ pub struct QuotaUsage {
     #[n(3)]
     pub job_count: u64,
     /// The memory that unfinished jobs occupy on each coordinator, in bytes. Counted from
-    /// `feature::replay::USER_QUOTAS` on. A value of 0 is not encoded, so that the encoding at earlier
-    /// feature levels is unchanged.
+    /// `feature::replay::USER_QUOTAS` on. A value of 0 is not encoded, so that the encoding at
+    /// earlier feature levels is unchanged.
     #[n(4)]
     #[cbor(skip_if = "is_zero")]
     pub job_bytes: u64,

@@ -477,8 +477,8 @@ fn recording_the_fallback_checkpoint_and_the_node_requires_the_results_feature_l
 
 #[test]
 fn attempt_numbers_skip_ahead_at_a_restore() {
-    // From `feature::replay::RESTORE_AND_ACCESS` on, a restore skips 1,000 attempt numbers, plus one per
-    // second of backup age.
+    // From `feature::replay::RESTORE_AND_ACCESS` on, a restore skips 1,000 attempt numbers, plus
+    // one per second of backup age.
     let earlier_level = feature::replay::PROVISIONING;
     for (level, expected_attempts) in
         [(earlier_level, [2, 1]), (feature::replay::RESTORE_AND_ACCESS, [1_062, 1_061])]

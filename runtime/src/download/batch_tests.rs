@@ -135,7 +135,7 @@ async fn batches_give_the_same_result_wherever_their_streams_break() {
     let cases: [&[&str]; 4] = [
         &["c/ c/s0=a c/t= c/u=u cfg=x run*=r last>c", "c/ c/s1=b cfg=x last>./c"],
         &["log=a n2=job's x=file l>log", "log=b x/ x/in=c s=d l>s"],
-        &["a=1 secret=denied old> out>/etc up>.. ../", "a=denied", "gone"],
+        &["a=1 secret=denied out>/etc up>.. ../", "a=denied", "gone"],
         &["w=1 w.yard-part=2 w.yard-part.yard-part=3"],
     ];
     for lines in cases {

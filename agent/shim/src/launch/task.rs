@@ -549,7 +549,7 @@ impl TaskLaunch {
     pub(crate) fn log_finding(&self, line: &str) {
         // Ignore errors: a full disk must not fail the task.
         let file = task_files::open_for_appending(
-            &self.context.log_files.directory.join(yard_agent_base::logs::FINDINGS_FILE),
+            &self.context.log_files.directory.join(task_files::FINDINGS_FILE),
         );
         let _ = file.and_then(|mut file| file.write_all(format!("{line}\n").as_bytes()));
     }

@@ -10,11 +10,12 @@ use crate::launch::{Process, Sandbox};
 use std::fs::File;
 use std::io;
 use std::os::fd::AsFd;
-use yard_agent_base::logs::FINDINGS_FILE;
 use yard_agent_base::prepare_error::EXIT_JOB_ERROR;
 use yard_agent_base::process;
 use yard_agent_base::shim_dir::log;
-use yard_agent_base::task_files::{open_for_appending, open_for_appending_with_owner};
+use yard_agent_base::task_files::{
+    FINDINGS_FILE, open_for_appending, open_for_appending_with_owner,
+};
 use yard_agent_sys as sys;
 use yard_agent_sys::{SessionKind, WaitStatus};
 use yard_common::ExitCause;

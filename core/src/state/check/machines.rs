@@ -41,8 +41,8 @@ pub(super) fn check(state: &State, checker: &mut Checker) {
     check_spending(state, checker);
 }
 
-/// From `feature::replay::BUDGETS` on, every machine that is not deleted has a cost meter, and the next
-/// review of spending is scheduled. The pool or workspace of each budget exists.
+/// From `feature::replay::BUDGETS` on, every machine that is not deleted has a cost meter, and the
+/// next review of spending is scheduled. The pool or workspace of each budget exists.
 fn check_spending(state: &State, checker: &mut Checker) {
     let is_metering_enabled = state.feature_level >= feature::replay::BUDGETS;
     let is_review_scheduled = state.spending.next_review_at_ms.is_some();

@@ -7,7 +7,8 @@
 use prost::Message;
 use std::collections::HashMap;
 use std::io::{self, Write};
-use yard_agent_base::logs::{AttemptLogs, FINDINGS_FILE, LogPiece, LogStreamReader};
+use yard_agent_base::logs::{AttemptLogs, LogPiece, LogStreamReader};
+use yard_agent_base::task_files::FINDINGS_FILE;
 use yard_common::limits::LOG_READ_BYTES_MAX;
 use yard_proto::EVACUATED_LOG_INDEX_FILE;
 use yard_proto::internal::{EvacuatedLogIndex, IndexedLog, LogGap, LogMark};
