@@ -99,7 +99,7 @@ impl Prepared {
     pub(crate) fn describe(&self, deployment: &Deployment<'_>) -> Vec<String> {
         let mut lines = self.plan.describe(&deployment.states);
         if rollout::needs_downtime(&deployment.states) {
-            lines.insert(0, "stop all daemons for the upgrade, which has no rollback".into());
+            lines.insert(0, "stop the outdated daemons together; there is no rollback".into());
         }
         lines.extend(crate::backups::describe(deployment, &self.plan, self.view.as_ref()));
         let no_cluster = ClusterView::default();

@@ -401,10 +401,7 @@ impl ControlStream {
     }
 
     async fn on_hello(&mut self, hello: &Hello) -> Result<(), CloseReason> {
-        yard_common::version::check_peer("agent", &hello.agent_version).map_err(|error| {
-            tracing::warn!(node = %self.node, %error, "refused an agent");
-            error.to_string()
-        })?;
+        super::old_agent::check_version(&self.coordinator, self.node, &hello.agent_version).await?;
         if self.agent_boot_id.is_none() {
             self.update_history(|history| history.set_agent_error(&hello.previous_stream_error));
             // The `Welcome` message carries the sequence number of the node's last committed

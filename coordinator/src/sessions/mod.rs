@@ -15,6 +15,7 @@ mod evacuation;
 mod file_servers;
 mod gang_relay;
 mod health;
+mod old_agent;
 mod query;
 mod relay;
 mod report_batches;

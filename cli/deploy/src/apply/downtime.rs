@@ -27,7 +27,7 @@ pub(super) fn upgrade(
         back_up(deployment, plan, admin_host, version)?;
     }
 
-    deployment.console.step("stopping all daemons");
+    deployment.console.step("stopping the outdated daemons");
     let run = |action: &str,
                changes: &[&DaemonChange],
                script: &(dyn Fn(&DaemonChange) -> String + Sync)| {
@@ -45,7 +45,7 @@ pub(super) fn upgrade(
         deployment.console.step("replacing the program");
         run("replace the program", &existing, &scripts::update_stopped)?;
     }
-    deployment.console.step("starting all daemons");
+    deployment.console.step("starting the daemons");
     let restart = |change: &DaemonChange| format!("restart_daemon {}", change.role.name());
     run("start the coordinator", &coordinators, &restart)?;
     deployment.wait_for_cluster(&coordinator_hosts)?;

@@ -171,7 +171,8 @@ fn back_up(
     deployment.console.step(&format!("saving a backup on {}", state.display_name()));
     let mut script = format!("back_up {path} {BACKUPS_KEPT} ");
     if rollout::has_unsupported_daemon(state) {
-        // The new program cannot call this coordinator.
+        // The new program cannot call this coordinator, and the old one must be able to restore it.
+        deployment.console.note("the old program does not encrypt it; only root can read it");
         script += "yard";
     } else {
         // The installed program may predate encrypted backups.

@@ -12,8 +12,9 @@ use yard_common::version::check_peer;
 const DEFAULT_BATCH_COUNT: usize = 10;
 /// The condition of a node whose agent has stopped and has not returned yet.
 const MAINTENANCE: &str = "Maintenance";
-const DRAIN_FIX: &str = "wait for the job, and run the command again; `yard node drain NODE \
-                         --wait` keeps other jobs from starting, until `yard node undrain NODE`";
+const DRAIN_FIX: &str = "wait for the jobs that `yard node show NODE` lists, or suspend them, \
+    and run the command again; `yard node drain NODE` keeps others from starting, until \
+    `yard node undrain NODE`";
 
 /// Orders coordinators so that the leader comes last.
 pub(crate) fn coordinator_order<'a>(

@@ -145,6 +145,10 @@ async fn agent_from_before_the_last_release_is_refused_with_the_upgrade_step() {
     let Some(ToAgent::Goodbye(goodbye)) = stream.receive().await else { panic!("it is welcomed") };
     assert!(goodbye.reason.contains("the agent has version 0.25.0"), "{goodbye:?}");
     assert!(goodbye.reason.contains("`yard deploy`"), "{goodbye:?}");
+    let inventory = agent.stored_inventory(&cluster);
+    assert_eq!(inventory.version, "0.25.0");
+    let conditions = inventory.conditions.iter().map(|condition| &condition.reason);
+    assert_eq!(Vec::from_iter(conditions), [&goodbye.reason], "the node must get no jobs");
     drop(stream);
     cluster.stop().await;
 }
