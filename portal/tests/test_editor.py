@@ -253,5 +253,5 @@ def test_messages_use_the_terms_of_the_rest_api(ui: Api):
     assert problem["message"].startswith("the queue") and "set `time_limit`" in problem["message"]
     warnings = ui("jobs", {"spec": "command: a", "dry_run": True})["warnings"]
     assert "submit_dir" not in "".join(warnings)
-    assert "`next`" in ui("jobs?after=nonsense", status=400)["message"]
+    assert "`next`" in ui("jobs?after=nonsense", status=400)["fix"]
     assert ui("job-schema") == json.loads(yard("schema --json-schema"))

@@ -15,7 +15,7 @@ use super::problem::Problems;
 use super::search::Pass;
 use super::tree::{Node, Style, Value};
 use super::walk::JsonDetail;
-use super::{JobFields, JobSpec};
+use super::JobSpec;
 use crate::id::TaskIndex;
 use crate::limits::PARAMS_VARIABLE_BYTES_MAX;
 
