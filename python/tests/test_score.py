@@ -12,7 +12,6 @@ import sys
 import zlib
 from pathlib import Path
 
-import local_score
 import numpy as np
 import pandas as pd
 import pyarrow as pa

@@ -60,6 +60,19 @@ impl<'a> SimulatedStreamHandler<'a> {
         self.machine.lock()
     }
 
+    fn hello(&mut self) -> Result<Hello, StreamError> {
+        let Ping { held_lease_id, fence, .. } = self.ping_message(/* sent_batch_count */ 0)?;
+        let machine = self.machine();
+        Ok(Hello {
+            agent_version: machine.inventory.version.clone(),
+            inventory: machine.inventory.to_payload()?,
+            fence,
+            held_lease_id,
+            reads_packed_gang: true,
+            ..Hello::default()
+        })
+    }
+
     async fn run_stream(
         &mut self,
         route: &Route,
@@ -67,18 +80,7 @@ impl<'a> SimulatedStreamHandler<'a> {
     ) -> Result<Infallible, StreamError> {
         let (outbound_tx, outbound_rx) = mpsc::channel(STREAM_QUEUE_LEN_MAX);
         let mut outbound = OutboundStream { outbound_tx, sent_batch_count: 0 };
-        let Ping { held_lease_id, fence, .. } = self.ping_message(outbound.sent_batch_count)?;
-        let inventory = self.machine().inventory.to_payload()?;
-        let agent_version = self.machine().inventory.version.clone();
-        let hello = Hello {
-            agent_version,
-            inventory,
-            fence,
-            held_lease_id,
-            reads_packed_gang: true,
-            ..Hello::default()
-        };
-        outbound.send(Outbound::Hello(hello)).await?;
+        outbound.send(Outbound::Hello(self.hello()?)).await?;
         let to_stream_error = |status| StreamError::Status(Box::new(status));
         let mut inbound = Box::pin(stream::open(self.cluster, route, outbound_rx))
             .await?

@@ -10,12 +10,12 @@ mod list;
 pub(super) use hydra::{is_hydra_syntax, looks_like_number_or_keyword};
 pub(super) use list::{TYPED_KEY, ValueList, write_values};
 
+use super::JobSpec;
 use super::json::{Json, parse_json};
 use super::problem::Problems;
 use super::search::Pass;
 use super::tree::{Node, Style, Value};
 use super::walk::JsonDetail;
-use super::JobSpec;
 use crate::id::TaskIndex;
 use crate::limits::PARAMS_VARIABLE_BYTES_MAX;
 
