@@ -62,7 +62,7 @@ pub(crate) fn next_steps(
     let levels = view.status.members.iter().map(|coordinator| coordinator.feature_level_max);
     if levels.min().flatten().is_some_and(|level| level > view.status.feature_level) {
         steps.push(
-            "to use the new features, after which no rollback is possible: yard cluster raise-level".into(),
+            "to use the new features, which rules out a rollback: yard cluster raise-level".into(),
         );
     }
     if plan.is_upgrade() && view.nodes.iter().any(|node| view.is_managed(node) && node.is_up()) {
