@@ -90,12 +90,14 @@ impl RemoteDirectory for BatchingNodes {
             let count_max = 0;
             let page =
                 self.list(node, &join_relative(path, &directory), &start_after, count_max).await?;
-            for (name, kind) in &page.entries {
+            for RemoteEntry { name, kind, .. } in &page.entries {
                 if *kind == RemoteEntryKind::Directory && name != ".." {
                     pending_pages.push((join_relative(&directory, name), String::new()));
                 }
             }
-            if let Some((last_name, _)) = page.entries.last().filter(|_| page.more) {
+            if let Some(RemoteEntry { name: last_name, .. }) =
+                page.entries.last().filter(|_| page.more)
+            {
                 pending_pages.push((directory.clone(), last_name.clone()));
             }
             pages.push((directory, page));
@@ -126,7 +128,7 @@ async fn download_all<R: RemoteDirectory<Error = FakeError>>(
     destination: &Path,
 ) -> DownloadReport {
     let root = locate(remote, "").await.unwrap();
-    let options = DownloadOptions { is_job_input: true, free_bytes: None };
+    let options = DownloadOptions { is_job_input: true, ..DownloadOptions::default() };
     download(remote, &root, destination, options).await.unwrap()
 }
 

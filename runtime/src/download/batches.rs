@@ -13,6 +13,8 @@ use crate::digest::Hash;
 use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use std::collections::BTreeMap;
+use std::io;
+use std::path::PathBuf;
 use yard_common::limits::{BATCHED_FILE_BYTES_MAX, FILE_BATCH_LEN_MAX};
 
 /// The most batches that are transferred concurrently. Creating files takes most of the time, and
@@ -163,17 +165,19 @@ async fn request_files<R: RemoteDirectory>(
     results.remaining.extend(large_files.into_iter().map(|(file, _)| file));
     let store_answers = async |answers: Vec<(PlannedFile, FileContent)>| {
         let mut received_files = Vec::new();
+        let mut kept_files = Vec::new();
         for (file, content) in answers {
             match content {
                 FileContent::Data(data) => received_files.push((file, data)),
                 FileContent::Unchanged => {
                     meter.add_kept(/* files */ 1, file.remote.len);
-                    results.kept.push((file.relative_path, file.remote.len));
+                    results.kept.push((file.relative_path.clone(), file.remote.len));
+                    kept_files.push(file);
                 }
                 FileContent::Omitted => results.remaining.push(file),
             }
         }
-        let written = write_files::<R::Error>(local_tree, received_files).await?;
+        let written = write_files::<R::Error>(local_tree, received_files, kept_files).await?;
         meter.add_received(written.len() as u64, written.iter().map(|(_, len)| len).sum());
         results.written.extend(written);
         Ok(())
@@ -254,22 +258,27 @@ async fn with_local_hashes(
     hashed_files
 }
 
-/// Writes complete files, and returns the local path and the size of each.
+/// Writes complete files, and returns the local path and the size of each. Updates the attributes
+/// of `kept_files`, which already have the right content.
 async fn write_files<E>(
     local_tree: &LocalTree,
     files: Vec<(PlannedFile, Bytes)>,
+    kept_files: Vec<PlannedFile>,
 ) -> Result<Vec<(String, u64)>, DownloadError<E>> {
     let local_tree = local_tree.clone();
     let write_all = move || {
-        let write = |(file, data): (PlannedFile, Bytes)| match local_tree.write_file(
-            &file.relative_path,
-            &data,
-            file.remote.is_executable,
-        ) {
-            Ok(()) => Ok((file.relative_path, data.len() as u64)),
-            Err(error) => Err((local_tree.local_path(&file.relative_path), error)),
+        let failed =
+            |file: &PlannedFile, error| (local_tree.local_path(&file.relative_path), error);
+        for file in &kept_files {
+            let result = local_tree.update_attributes(&file.relative_path, &file.remote);
+            result.map_err(|error| failed(file, error))?;
+        }
+        let write = |(file, data): (PlannedFile, Bytes)| {
+            let result = local_tree.write_file(&file.relative_path, &data, &file.remote);
+            result.map_err(|error| failed(&file, error))?;
+            Ok((file.relative_path, data.len() as u64))
         };
-        files.into_iter().map(write).collect::<Result<Vec<_>, _>>()
+        files.into_iter().map(write).collect::<Result<Vec<_>, (PathBuf, io::Error)>>()
     };
     run_blocking(write_all).await.map_err(|(path, error)| DownloadError::Local(path, error))
 }

@@ -5,20 +5,24 @@
 //! complete one, and an interrupted download resumes. A new file gets its final name only when it
 //! is complete, with one exception that [`LocalTree::write_file`] describes.
 
+use super::attributes::{file_mode, finish_directory, finish_file, set_time};
+use super::batches::run_blocking;
 use super::progress::ProgressMeter;
 use super::scan::RemoteFile;
 use super::{
-    ChunkedFile, DownloadError, DownloadOptions, LocatedEntry, RemoteDirectory, RemoteEntryKind,
+    DownloadError, DownloadOptions, FileAttributes, LocatedEntry, RemoteDirectory, RemoteEntryKind,
     RemoteError,
 };
-use crate::archive::{CHUNKED_BYTES_MIN, ContentHasher};
+use crate::archive::ContentHasher;
 use crate::digest::{Hash, Sha256, hex};
-use futures_util::{StreamExt, stream};
+use bytes::Bytes;
+use futures_util::StreamExt;
 use rustix::fs::OFlags;
 use std::fs::{self, File, OpenOptions, Permissions};
 use std::io::{self, Read, Seek, SeekFrom, Write};
 use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt, PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
+use tokio::sync::mpsc;
 
 /// The suffix of a file's name until the file is complete. The suffix is not the common `.part`,
 /// because a download would then overwrite the `.part` files of users and other programs.
@@ -34,9 +38,12 @@ const COMPARED_TAIL_BYTES: u64 = 64 * 1024;
 const SEPARATELY_FLUSHED_FILES_MAX: usize = 64;
 /// The largest read while a local file is hashed.
 const HASH_BUFFER_BYTES_MAX: usize = 256 * 1024;
+/// The most received chunks of one file that wait for the disk.
+const QUEUED_CHUNKS_MAX: usize = 8;
 
 /// Downloads one file from the first of `file.nodes`; no other node is tried. Returns the file's
 /// size, and the number of its bytes that an earlier, interrupted download had already stored.
+/// Creates the parent directories of `local_path`.
 ///
 /// # Errors
 /// If the remote file cannot be read, or the local disk cannot be written.
@@ -49,10 +56,26 @@ pub async fn download_file<R: RemoteDirectory>(
     let len = if let RemoteEntryKind::File { len, .. } = file.kind { len } else { 0 };
     check_space(len, options)?;
     let is_executable = matches!(file.kind, RemoteEntryKind::File { executable: Some(true), .. });
-    let remote_file =
-        RemoteFile { node: file.nodes[0], path: file.path.clone(), len, is_executable };
+    let (path, attributes) = (file.path.clone(), file.attributes);
+    let remote_file = RemoteFile { node: file.nodes[0], path, len, is_executable, attributes };
+    if let Some(parent) = local_path.parent() {
+        fs::create_dir_all(parent).map_err(local_error(parent))?;
+    }
     let meter = ProgressMeter::start(remote, /* total_files */ 1, len);
     fetch_resumable(remote, &remote_file, local_path, options, &meter).await
+}
+
+/// Flushes the file system that contains `directory`.
+///
+/// # Errors
+/// If data cannot be written.
+pub fn flush_file_system(directory: &Path) -> io::Result<()> {
+    let directory = File::open(directory)?;
+    #[cfg(target_os = "linux")]
+    rustix::fs::syncfs(&directory)?;
+    #[cfg(not(target_os = "linux"))]
+    rustix::fs::sync();
+    directory.sync_all()
 }
 
 /// Fails if `needed_bytes` exceeds the free disk space in `options`.
@@ -120,6 +143,21 @@ impl LocalTree {
         Ok(())
     }
 
+    /// Sets the attributes of a directory whose entries are complete.
+    pub(super) fn finish_directory<E>(
+        &self,
+        path: &str,
+        attributes: FileAttributes,
+    ) -> Result<(), DownloadError<E>> {
+        let local_path = self.local_path(path);
+        finish_directory(&local_path, attributes, self.options).map_err(local_error(&local_path))
+    }
+
+    /// Sets the attributes of a file that an earlier download has stored.
+    pub(super) fn update_attributes(&self, path: &str, file: &RemoteFile) -> io::Result<()> {
+        finish_file(&File::open(self.local_path(path))?, file, self.options)
+    }
+
     /// Downloads a file, and returns its size.
     pub(super) async fn fetch_file<R: RemoteDirectory>(
         &self,
@@ -142,18 +180,23 @@ impl LocalTree {
         &self,
         path: &str,
         data: &[u8],
-        is_executable: bool,
+        remote_file: &RemoteFile,
     ) -> io::Result<()> {
+        let mut new_file = OpenOptions::new();
+        new_file.write(true).create_new(true).mode(file_mode(remote_file, self.options));
         let write = |mut file: File, file_path: &Path| {
-            let mut result = file.write_all(data);
-            if is_executable || self.options.is_job_input {
-                result = result.and_then(|()| set_mode(&file, is_executable, self.options));
-            }
+            let result = file.write_all(data).and_then(|()| {
+                if self.options.is_job_input {
+                    finish_file(&file, remote_file, self.options)
+                } else {
+                    set_time(&file, remote_file.attributes)
+                }
+            });
             result.inspect_err(|_| drop(fs::remove_file(file_path)))
         };
         let local_path = self.local_path(path);
         if self.was_empty {
-            match File::create_new(&local_path) {
+            match new_file.open(&local_path) {
                 // On a file system that ignores case, this download may have created the file under
                 // a name that differs only in case. It is then replaced below.
                 Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
@@ -162,19 +205,19 @@ impl LocalTree {
         }
         let partial_path = partial_file_path(&local_path);
         remove_if_exists(&partial_path)?;
-        write(File::create_new(&partial_path)?, &partial_path)?;
+        write(new_file.open(&partial_path)?, &partial_path)?;
         fs::rename(&partial_path, &local_path)
     }
 
     /// Flushes files that [`LocalTree::write_file`] wrote. A job's input is not flushed: it is a
     /// temporary copy for one assignment, which does not survive a crash of its node either.
     pub(super) fn flush_files(&self, paths: &[String]) -> io::Result<()> {
-        if self.options.is_job_input {
+        if self.options.is_job_input || self.options.skips_flush {
             return Ok(());
         }
         #[cfg(target_os = "linux")]
         if paths.len() > SEPARATELY_FLUSHED_FILES_MAX {
-            return Ok(rustix::fs::syncfs(File::open(&self.root)?)?);
+            return flush_file_system(&self.root);
         }
         paths.iter().try_for_each(|path| File::open(self.local_path(path))?.sync_all())
     }
@@ -279,45 +322,51 @@ async fn fetch_resumable<R: RemoteDirectory>(
     meter: &ProgressMeter<'_, R>,
 ) -> Result<(u64, u64), DownloadError<R::Error>> {
     let partial_path = partial_file_path(local_path);
-    let mut partial_file = open_partial_file(&partial_path).map_err(local_error(&partial_path))?;
-    // The partial file of an input may have been written in chunks, and so have holes.
-    let resume_offset =
-        if options.is_job_input { 0 } else { resumable_len(remote, file, &partial_file).await };
+    let mut partial_file = open_partial_file(&partial_path, file_mode(file, options))
+        .map_err(local_error(&partial_path))?;
+    let resume_offset = resumable_len(remote, file, &partial_file).await;
     partial_file
         .set_len(resume_offset)
         .and_then(|()| partial_file.seek(SeekFrom::Start(resume_offset)))
         .map_err(local_error(&partial_path))?;
-    let chunked_file = ChunkedFile {
-        node: file.node,
-        path: &file.path,
-        len: file.len,
-        local_file: &partial_file,
-        local_path: &partial_path,
-        on_written: &|len| meter.add_received(/* files */ 0, len),
-    };
-    let is_written = options.is_job_input
-        && file.len >= CHUNKED_BYTES_MIN
-        && remote.write_in_chunks(chunked_file).await?;
-    let (mut chunks, mut stored_len) = if is_written {
-        (stream::empty().boxed_local(), file.len)
-    } else {
-        (remote.read(file.node, &file.path, resume_offset), resume_offset)
-    };
     meter.add_kept(/* files */ 0, resume_offset);
-    while let Some(chunk) = chunks.next().await {
-        if chunk.is_err() && stored_len == 0 {
-            // There is nothing to resume.
-            let _ = fs::remove_file(&partial_path);
+    // Another thread writes, so that this one keeps receiving.
+    let (sender, mut receiver) = mpsc::channel::<Bytes>(QUEUED_CHUNKS_MAX);
+    let write = run_blocking(move || {
+        while let Some(chunk) = receiver.blocking_recv() {
+            partial_file.write_all(&chunk)?;
         }
-        let chunk = chunk.map_err(DownloadError::Remote)?;
-        partial_file.write_all(&chunk).map_err(local_error(&partial_path))?;
-        stored_len += chunk.len() as u64;
-        meter.add_received(/* files */ 0, chunk.len() as u64);
+        io::Result::Ok(partial_file)
+    });
+    let mut stored_len = resume_offset;
+    let receive = async {
+        let sender = sender;
+        let mut chunks = remote.read(file.node, &file.path, resume_offset);
+        while let Some(chunk) = chunks.next().await.transpose()? {
+            stored_len += chunk.len() as u64;
+            meter.add_received(/* files */ 0, chunk.len() as u64);
+            if sender.send(chunk).await.is_err() {
+                break;
+            }
+        }
+        Ok::<(), R::Error>(())
+    };
+    let (written, received) = futures_util::future::join(write, receive).await;
+    if received.is_err() && stored_len == 0 {
+        // There is nothing to resume.
+        let _ = fs::remove_file(&partial_path);
     }
-    set_mode(&partial_file, file.is_executable, options)
-        .and_then(|()| if options.is_job_input { Ok(()) } else { partial_file.sync_all() })
-        .and_then(|()| fs::rename(&partial_path, local_path))
-        .map_err(local_error(local_path))?;
+    let partial_file = written.map_err(local_error(&partial_path))?;
+    received.map_err(DownloadError::Remote)?;
+    let (remote_file, final_path) = (file.clone(), local_path.to_path_buf());
+    let finish = move || {
+        finish_file(&partial_file, &remote_file, options)?;
+        if !options.is_job_input && !options.skips_flush {
+            partial_file.sync_all()?;
+        }
+        fs::rename(&partial_path, final_path)
+    };
+    run_blocking(finish).await.map_err(local_error(local_path))?;
     meter.add_received(/* files */ 1, /* bytes */ 0);
     Ok((stored_len, resume_offset))
 }
@@ -347,29 +396,18 @@ fn append_partial_suffix(local_path: &Path) -> PathBuf {
     PathBuf::from(partial_path)
 }
 
-fn open_partial_file(partial_path: &Path) -> io::Result<File> {
-    // A write through a symlink or a hard link would change another file.
-    let is_link = |metadata: fs::Metadata| metadata.is_symlink() || metadata.nlink() > 1;
-    if partial_path.symlink_metadata().is_ok_and(is_link) {
+fn open_partial_file(partial_path: &Path, mode: u32) -> io::Result<File> {
+    // A write through a symlink or a hard link would change another file. A read-only file remains
+    // if a download is interrupted after it has set the mode.
+    let is_unusable = |metadata: fs::Metadata| {
+        metadata.is_symlink() || metadata.nlink() > 1 || metadata.permissions().readonly()
+    };
+    if partial_path.symlink_metadata().is_ok_and(is_unusable) {
         remove_if_exists(partial_path)?;
     }
     let mut options = OpenOptions::new();
-    options.read(true).write(true).create(true).truncate(false);
+    options.read(true).write(true).create(true).truncate(false).mode(mode | 0o200);
     options.custom_flags(OFlags::NOFOLLOW.bits().cast_signed()).open(partial_path)
-}
-
-/// Sets the mode of a complete file.
-fn set_mode(file: &File, is_executable: bool, options: DownloadOptions) -> io::Result<()> {
-    let current_mode = file.metadata()?.permissions().mode() & 0o777;
-    let base_mode = if options.is_job_input { 0o644 } else { current_mode & 0o666 };
-    // Set the execute bit wherever the read bit is set, so that the umask applies.
-    let mode = if is_executable { base_mode | (base_mode & 0o444) >> 2 } else { base_mode };
-    // Change the mode only if necessary: on a file system with fixed modes, such as one on which
-    // every file is executable, the change may fail.
-    if mode != current_mode && (is_executable || options.is_job_input) {
-        file.set_permissions(Permissions::from_mode(mode))?;
-    }
-    Ok(())
 }
 
 /// How many bytes of a partial file can be kept: all of them if its end matches the remote file,

@@ -3,7 +3,8 @@
 
 use super::links::path_components;
 use super::{
-    DownloadError, RemoteDirectory, RemoteEntryKind, RemoteError, join_relative, split_parent,
+    DownloadError, FileAttributes, RemoteDirectory, RemoteEntry, RemoteEntryKind, RemoteError,
+    join_relative, split_parent,
 };
 use futures_util::{StreamExt, stream};
 
@@ -21,6 +22,8 @@ pub struct LocatedEntry {
     pub path: String,
     /// The kind of the entry on the first node that has it: a file or a directory.
     pub kind: RemoteEntryKind,
+    /// The attributes of the entry on that node.
+    pub attributes: FileAttributes,
     /// The indexes in [`RemoteDirectory::nodes`] of the nodes on which the entry is of that kind,
     /// in rank order. There is at least one.
     pub nodes: Vec<usize>,
@@ -58,9 +61,9 @@ pub async fn locate<R: RemoteDirectory>(
             continue;
         }
         // The first node that has the entry decides its kind.
-        let (_, first_kind) =
-            lookup.query_kinds(&join_relative(&resolved_path, &name)).await?.swap_remove(0);
-        match first_kind {
+        let (_, first_entry) =
+            lookup.query_entries(&join_relative(&resolved_path, &name)).await?.swap_remove(0);
+        match first_entry.kind {
             RemoteEntryKind::Link(target) if target.starts_with('/') => {
                 return Err(not_allowed(&format!("a symlink points outside, to {target}")));
             }
@@ -79,25 +82,7 @@ pub async fn locate<R: RemoteDirectory>(
             }
         }
     }
-    let kinds_by_node = if resolved_path.is_empty() {
-        lookup.responsive_nodes.iter().map(|node| (*node, RemoteEntryKind::Directory)).collect()
-    } else {
-        lookup.query_kinds(&resolved_path).await?
-    };
-    let (_, kind) = kinds_by_node[0].clone();
-    let mut nodes = Vec::new();
-    let mut missing_messages = lookup.failure_messages;
-    for (node, node_kind) in kinds_by_node {
-        if std::mem::discriminant(&node_kind) == std::mem::discriminant(&kind) {
-            nodes.push(node);
-        } else {
-            let node_name = &remote.nodes()[node];
-            missing_messages.push(format!(
-                "{resolved_path} of node {node_name}: it has a different file type on that node"
-            ));
-        }
-    }
-    Ok(LocatedEntry { path: resolved_path, kind, nodes, missing: missing_messages })
+    lookup.finish(resolved_path).await
 }
 
 /// The state of one call of [`locate`].
@@ -126,27 +111,54 @@ impl<R: RemoteDirectory> PathLookup<'_, R> {
         Ok(())
     }
 
-    /// Returns the kind of the entry at `path` on each node that has it. Fails if no node has it.
-    async fn query_kinds(
+    /// Finds the nodes that have `path`, which contains no symlinks.
+    async fn finish(mut self, path: String) -> Result<LocatedEntry, DownloadError<R::Error>> {
+        if path.is_empty() {
+            return Ok(LocatedEntry {
+                path,
+                kind: RemoteEntryKind::Directory,
+                attributes: FileAttributes::default(),
+                nodes: self.responsive_nodes,
+                missing: self.failure_messages,
+            });
+        }
+        let entries_by_node = self.query_entries(&path).await?;
+        let (_, RemoteEntry { kind, attributes, .. }) = entries_by_node[0].clone();
+        let mut nodes = Vec::new();
+        let mut missing = self.failure_messages;
+        for (node, entry) in entries_by_node {
+            if std::mem::discriminant(&entry.kind) == std::mem::discriminant(&kind) {
+                nodes.push(node);
+            } else {
+                let node_name = &self.remote.nodes()[node];
+                missing.push(format!(
+                    "{path} of node {node_name}: it has a different file type on that node"
+                ));
+            }
+        }
+        Ok(LocatedEntry { path, kind, attributes, nodes, missing })
+    }
+
+    /// Returns the entry at `path` on each node that has it. Fails if no node has it.
+    async fn query_entries(
         &mut self,
         path: &str,
-    ) -> Result<Vec<(usize, RemoteEntryKind)>, DownloadError<R::Error>> {
+    ) -> Result<Vec<(usize, RemoteEntry)>, DownloadError<R::Error>> {
         let remote = self.remote;
-        let query_kind = |node| async move { (node, query_entry_kind(remote, node, path).await) };
-        let results = stream::iter(self.responsive_nodes.clone())
-            .map(query_kind)
-            .buffered(CONCURRENT_NODES_MAX);
+        let query = |node| async move { (node, query_entry(remote, node, path).await) };
+        let results =
+            stream::iter(self.responsive_nodes.clone()).map(query).buffered(CONCURRENT_NODES_MAX);
         let answers = self.record_failures_and_keep_answers(results.collect().await)?;
         self.responsive_nodes = answers.iter().map(|(node, _)| *node).collect();
-        let kinds_by_node: Vec<_> =
-            answers.into_iter().filter_map(|(node, kind)| Some((node, kind?))).collect();
-        if kinds_by_node.is_empty() {
+        let entries_by_node: Vec<_> =
+            answers.into_iter().filter_map(|(node, entry)| Some((node, entry?))).collect();
+        if entries_by_node.is_empty() {
             let notes =
                 self.failure_messages.iter().map(|message| format!("; not searched: {message}"));
             let unsearched_suffix: String = notes.collect();
             return Err(DownloadError::NotFound(format!("there is no {path}{unsearched_suffix}")));
         }
-        Ok(kinds_by_node)
+        Ok(entries_by_node)
     }
 
     /// Records the nodes that failed, and returns the answers of the others. Fails if all nodes
@@ -175,13 +187,13 @@ impl<R: RemoteDirectory> PathLookup<'_, R> {
     }
 }
 
-/// Returns the kind of the entry at `path` on one node, from the listing of its parent directory,
-/// or `None` if the path does not exist.
-pub(super) async fn query_entry_kind<R: RemoteDirectory>(
+/// Returns the entry at `path` on one node, from the listing of its parent directory, or `None` if
+/// the path does not exist.
+pub(super) async fn query_entry<R: RemoteDirectory>(
     remote: &R,
     node: usize,
     path: &str,
-) -> Result<Option<RemoteEntryKind>, R::Error> {
+) -> Result<Option<RemoteEntry>, R::Error> {
     let (directory, name) = split_parent(path);
     // A listing begins after `start_after`, exclusively. So use the name without its last
     // character, which sorts shortly before the entry.
@@ -192,12 +204,12 @@ pub(super) async fn query_entry_kind<R: RemoteDirectory>(
             Err(error) if error.is_not_found() => return Ok(None),
             page => page?,
         };
-        if let Some((_, kind)) = page.entries.iter().find(|(entry_name, _)| entry_name == name) {
-            return Ok(Some(kind.clone()));
+        if let Some(entry) = page.entries.iter().find(|entry| entry.name == name) {
+            return Ok(Some(entry.clone()));
         }
         match page.entries.into_iter().next_back() {
             // Continue if the listing has advanced, and has not passed the name yet.
-            Some((last_name, _))
+            Some(RemoteEntry { name: last_name, .. })
                 if page.more && start_after < last_name && last_name.as_str() < name =>
             {
                 start_after = last_name;

@@ -27,6 +27,8 @@ const CONCURRENT_FILES_MAX: usize = 4;
 /// For each path, the nodes that have it, in rank order: each node's index, and its version of the
 /// entry.
 type VersionsByPath = BTreeMap<String, Vec<(usize, DownloadItem)>>;
+/// The entries to create, by their paths.
+type Items<'a> = BTreeMap<&'a str, &'a DownloadItem>;
 
 /// Downloads `directory`, a remote path with the nodes that have it, into `local_directory`, which
 /// is created if necessary. Existing files with the same names are replaced, unless they already
@@ -61,7 +63,8 @@ pub async fn download_and_list<R: RemoteDirectory>(
     let mut versions = VersionsByPath::new();
     for node in &directory.nodes {
         for (path, item) in scan(remote, *node, &directory.path, &mut report).await? {
-            versions.entry(path).or_default().push((*node, item));
+            // Most paths have one version, and there may be a million of them.
+            versions.entry(path).or_insert_with(|| Vec::with_capacity(1)).push((*node, item));
         }
         if versions.len() > TRANSFER_FILES_MAX {
             let message = format!("more than {TRANSFER_FILES_MAX} files and directories");
@@ -71,16 +74,17 @@ pub async fn download_and_list<R: RemoteDirectory>(
     let merged_tree = select_first_versions(&versions);
     let file_len =
         |item: &DownloadItem| if let DownloadItem::File(file) = item { file.len } else { 0 };
-    let total_bytes = merged_tree.values().map(file_len).fold(0, u64::saturating_add);
+    let total_bytes = merged_tree.values().copied().map(file_len).fold(0, u64::saturating_add);
     check_space(total_bytes, options)?;
     // If the listing is incomplete, a local file that seems foreign may be one of the missing ones.
     if report.missing.is_empty() {
-        let may_collide =
-            |(path, all): &(&String, &Vec<_>)| all.len() > 1 || !merged_tree.contains_key(*path);
+        let may_collide = |(path, all): &(&String, &Vec<_>)| {
+            all.len() > 1 || !merged_tree.contains_key(path.as_str())
+        };
         let candidates: Vec<&String> =
             versions.iter().filter(may_collide).map(|(path, _)| path).collect();
         let mut paths = per_node_paths(remote.nodes(), &versions, &candidates);
-        paths.extend(merged_tree.keys().cloned());
+        paths.extend(merged_tree.keys().copied().map(String::from));
         check_paths(&paths).map_err(DownloadError::Remote)?;
     }
     let local_tree = LocalTree::create(local_directory, options)?;
@@ -95,7 +99,7 @@ pub async fn download_and_list<R: RemoteDirectory>(
     let comparisons = writer.compare_small_versions(&versions).await?;
     let mut colliding_paths = Vec::new();
     for (path, path_versions) in &versions {
-        if !merged_tree.contains_key(path)
+        if !merged_tree.contains_key(path.as_str())
             || writer.versions_differ(path, path_versions, &comparisons).await?
         {
             colliding_paths.push(path);
@@ -107,7 +111,7 @@ pub async fn download_and_list<R: RemoteDirectory>(
         writer.report.notes.push(note);
     }
     let mut local_paths = per_node_paths(remote.nodes(), &versions, &colliding_paths);
-    local_paths.extend(merged_tree.into_keys());
+    local_paths.extend(merged_tree.into_keys().map(String::from));
     Ok((writer.report, local_paths))
 }
 
@@ -131,14 +135,15 @@ fn per_node_paths(
 
 /// Builds the merged tree from the first version of each path. Omits a path whose parent is not a
 /// directory in that tree, because an earlier node has a file or link there.
-fn select_first_versions(versions: &VersionsByPath) -> BTreeMap<String, DownloadItem> {
-    let mut merged_tree = BTreeMap::new();
+fn select_first_versions(versions: &VersionsByPath) -> Items<'_> {
+    let mut merged_tree = Items::new();
     // A directory sorts before its entries.
     for (path, path_versions) in versions {
         let (parent, _) = split_parent(path);
-        if parent.is_empty() || merged_tree.get(parent) == Some(&DownloadItem::Directory) {
+        if parent.is_empty() || matches!(merged_tree.get(parent), Some(DownloadItem::Directory(_)))
+        {
             let (_, first_version) = &path_versions[0];
-            merged_tree.insert(path.clone(), first_version.clone());
+            merged_tree.insert(path, first_version);
         }
     }
     merged_tree
@@ -167,25 +172,28 @@ struct TreeWriter<'a, R> {
 
 impl<R: RemoteDirectory> TreeWriter<'_, R> {
     /// Creates `items`. The parent directory of each must exist, or be one of the items.
-    async fn write_items(
-        &mut self,
-        items: &BTreeMap<String, DownloadItem>,
-    ) -> Result<(), DownloadError<R::Error>> {
+    async fn write_items(&mut self, items: &Items<'_>) -> Result<(), DownloadError<R::Error>> {
         let mut files = Vec::new();
-        for (path, item) in items {
+        for (&path, &item) in items {
             match item {
-                DownloadItem::Directory => self.local_tree.create_directory(path)?,
+                DownloadItem::Directory(_) => self.local_tree.create_directory(path)?,
                 DownloadItem::File(file) => {
-                    files.push(PlannedFile { relative_path: path.clone(), remote: file.clone() });
+                    files.push(PlannedFile { relative_path: path.into(), remote: file.clone() });
                 }
                 DownloadItem::Link { .. } => {}
             }
         }
         self.write_files(files).await?;
-        for (path, item) in items {
+        for (&path, &item) in items {
             if let DownloadItem::Link { resolved_path, target } = item {
                 self.local_tree.create_symlink(path, &safe_target(path, resolved_path, target))?;
                 self.report.files += 1;
+            }
+        }
+        // Creating an entry changes the time of its directory, so directories come last.
+        for (&path, &item) in items {
+            if let DownloadItem::Directory(attributes) = item {
+                self.local_tree.finish_directory(path, *attributes)?;
             }
         }
         Ok(())
@@ -295,7 +303,7 @@ impl<R: RemoteDirectory> TreeWriter<'_, R> {
         let (_, first_version) = &path_versions[0];
         for (node, other_version) in &path_versions[1..] {
             let is_equal = match (first_version, other_version) {
-                (DownloadItem::Directory, DownloadItem::Directory) => true,
+                (DownloadItem::Directory(_), DownloadItem::Directory(_)) => true,
                 (
                     DownloadItem::Link { resolved_path: first_resolved, .. },
                     DownloadItem::Link { resolved_path: other_resolved, .. },
@@ -323,7 +331,7 @@ impl<R: RemoteDirectory> TreeWriter<'_, R> {
     async fn write_collisions(
         &mut self,
         versions: &VersionsByPath,
-        merged_tree: &BTreeMap<String, DownloadItem>,
+        merged_tree: &Items<'_>,
         colliding_paths: &[&String],
     ) -> Result<(), DownloadError<R::Error>> {
         let remote = self.remote;
@@ -364,12 +372,13 @@ impl<R: RemoteDirectory> TreeWriter<'_, R> {
                     symlinks.push((per_node_path, target));
                     self.report.files += u64::from(!is_in_merged_tree);
                 }
-                DownloadItem::Directory | DownloadItem::File(_) => {
-                    items_to_write.insert(per_node_path, item.clone());
+                DownloadItem::Directory(_) | DownloadItem::File(_) => {
+                    items_to_write.insert(per_node_path, item);
                 }
             }
         }
-        self.write_items(&items_to_write).await?;
+        let items = items_to_write.iter().map(|(path, item)| (path.as_str(), *item));
+        self.write_items(&items.collect()).await?;
         // Links come last, because the download of `x` would replace a link named `x.yard-part`.
         for (path, per_node_path) in hard_links {
             self.local_tree.link_or_copy(path, &per_node_path)?;
@@ -385,11 +394,11 @@ impl<R: RemoteDirectory> TreeWriter<'_, R> {
     fn note_collisions(
         &mut self,
         versions: &VersionsByPath,
-        merged_tree: &BTreeMap<String, DownloadItem>,
+        merged_tree: &Items<'_>,
         colliding_paths: &[&String],
     ) {
         let nodes = self.remote.nodes();
-        for path in colliding_paths.iter().filter(|path| merged_tree.contains_key(**path)) {
+        for path in colliding_paths.iter().filter(|path| merged_tree.contains_key(path.as_str())) {
             let path_versions = &versions[*path];
             let (first_node, _) = path_versions[0];
             let (last_node, _) = path_versions[path_versions.len() - 1];

@@ -5,11 +5,13 @@
 //! - `scan` lists the directory of each node, and `links` decides which symlinks are kept.
 //! - `merge` decides where each entry is stored, and `local_tree` writes to the local disk.
 //! - `batches` transfers many small files per call, and `progress` measures the transfer.
+//! - `attributes` sets modes and modification times.
 //!
 //! **Invariants.** Names and link targets come from a job, so they are not trusted: nothing is
 //! written outside the local directory, and no symlink that is created leads out of it. Every entry
 //! that is not downloaded is named in the [`DownloadReport`].
 
+mod attributes;
 mod batches;
 mod diagnostic;
 mod links;
@@ -19,8 +21,9 @@ mod merge;
 mod progress;
 mod scan;
 
+pub use attributes::FileAttributes;
 pub use links::make_target_relative;
-pub use local_tree::{PARTIAL_SUFFIX, download_file, partial_file_path};
+pub use local_tree::{PARTIAL_SUFFIX, download_file, flush_file_system, partial_file_path};
 pub use locate::{LocatedEntry, locate};
 pub use merge::{download, download_and_list};
 pub use progress::DownloadProgress;
@@ -41,8 +44,8 @@ pub trait RemoteDirectory {
     /// The names of the nodes, in rank order. There is at least one.
     fn nodes(&self) -> &[String];
 
-    /// Lists at most `count_max` entries of the directory `path`, beginning with the first name
-    /// that sorts after `start_after`.
+    /// Lists about `count_max` entries of the directory `path`, beginning with the first name that
+    /// sorts after `start_after`.
     fn list(
         &self,
         node: usize,
@@ -85,35 +88,8 @@ pub trait RemoteDirectory {
         async { Ok(stream::empty().boxed_local()) }
     }
 
-    /// Writes a large file many chunks at a time, in any order. Returns false, as it does by
-    /// default, to leave the file to [`RemoteDirectory::read`].
-    #[doc(hidden)]
-    fn write_in_chunks(
-        &self,
-        _file: ChunkedFile<'_>,
-    ) -> impl Future<Output = Result<bool, DownloadError<Self::Error>>> {
-        async { Ok(false) }
-    }
-
     /// Receives the progress of a download from this directory, up to five times per second.
     fn report_progress(&self, _progress: &DownloadProgress) {}
-}
-
-/// A file that [`RemoteDirectory::write_in_chunks`] is to download.
-#[doc(hidden)]
-pub struct ChunkedFile<'a> {
-    /// The index of the node.
-    pub node: usize,
-    /// The path, relative to the root.
-    pub path: &'a str,
-    /// The size in bytes.
-    pub len: u64,
-    /// The empty local file.
-    pub local_file: &'a std::fs::File,
-    /// Its path.
-    pub local_path: &'a std::path::Path,
-    /// Receives the length of each chunk that is written.
-    pub on_written: &'a dyn Fn(u64),
 }
 
 /// A file that [`RemoteDirectory::read_files`] is to read.
@@ -153,10 +129,21 @@ pub trait RemoteError {
 /// A part of a directory listing, sorted by name.
 #[derive(Clone, Debug, Default)]
 pub struct ListingPage {
-    /// The name and type of each entry.
-    pub entries: Vec<(String, RemoteEntryKind)>,
+    /// The entries.
+    pub entries: Vec<RemoteEntry>,
     /// Whether more entries follow.
     pub more: bool,
+}
+
+/// An entry of a directory.
+#[derive(Clone, Debug)]
+pub struct RemoteEntry {
+    /// The name, without the directory.
+    pub name: String,
+    /// The type.
+    pub kind: RemoteEntryKind,
+    /// The mode and the modification time.
+    pub attributes: FileAttributes,
 }
 
 /// The type of a directory entry.
@@ -188,6 +175,8 @@ pub struct DownloadOptions {
     /// The free disk space in bytes, or `None` to skip the check. A larger download is refused
     /// before it starts.
     pub free_bytes: Option<u64>,
+    /// Whether the caller flushes the files, with [`flush_file_system`] after many downloads.
+    pub skips_flush: bool,
 }
 
 /// The result of a download.

@@ -3,8 +3,8 @@
 use super::links::resolve_target;
 use super::locate::{PAGE_ENTRIES_MAX, locate};
 use super::{
-    DownloadError, DownloadReport, ListingPage, RemoteDirectory, RemoteEntryKind, RemoteError,
-    join_relative,
+    DownloadError, DownloadReport, FileAttributes, ListingPage, RemoteDirectory, RemoteEntry,
+    RemoteEntryKind, RemoteError, join_relative,
 };
 use futures_util::StreamExt;
 use std::collections::BTreeMap;
@@ -13,7 +13,7 @@ use yard_common::limits::{TRANSFER_DEPTH_MAX, TRANSFER_FILES_MAX};
 /// A directory entry that can be created locally.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum DownloadItem {
-    Directory,
+    Directory(FileAttributes),
     File(RemoteFile),
     Link {
         /// The path that the link resolves to, relative to the downloaded directory.
@@ -32,6 +32,7 @@ pub(super) struct RemoteFile {
     pub(super) path: String,
     pub(super) len: u64,
     pub(super) is_executable: bool,
+    pub(super) attributes: FileAttributes,
 }
 
 /// Returns the items below `base_directory` on a node, keyed by their paths relative to that
@@ -44,21 +45,22 @@ pub(super) async fn scan<R: RemoteDirectory>(
 ) -> Result<BTreeMap<String, DownloadItem>, DownloadError<R::Error>> {
     let entries = list_recursively(remote, node, base_directory, report).await?;
     let node_name = &remote.nodes()[node];
-    let file_count = entries.values().filter(|kind| **kind != RemoteEntryKind::Directory).count();
+    let file_count =
+        entries.values().filter(|(kind, _)| *kind != RemoteEntryKind::Directory).count();
     let file_counts_by_node = &mut report.by_node;
     file_counts_by_node.push((node_name.clone(), file_count as u64));
     let is_link = |path: &str| {
         strip_directory(base_directory, path)
-            .is_some_and(|path| matches!(entries.get(path), Some(RemoteEntryKind::Link(_))))
+            .is_some_and(|path| matches!(entries.get(path), Some((RemoteEntryKind::Link(_), _))))
     };
     let mut items = BTreeMap::new();
-    for (path, kind) in &entries {
+    for (path, (kind, attributes)) in &entries {
         let full_path = join_relative(base_directory, path);
         let display_path = || format!("{path}{}", node_suffix(remote, node));
         let item_result = match kind {
-            RemoteEntryKind::Directory => Ok(DownloadItem::Directory),
+            RemoteEntryKind::Directory => Ok(DownloadItem::Directory(*attributes)),
             RemoteEntryKind::File { len, executable } => {
-                Ok(file_item(node, full_path, *len, *executable))
+                Ok(file_item(node, full_path, *len, *executable, *attributes))
             }
             RemoteEntryKind::NotUtf8 => {
                 Err("its name or symlink target is not valid UTF-8".to_string())
@@ -98,8 +100,15 @@ pub(super) fn node_suffix<R: RemoteDirectory>(remote: &R, node: usize) -> String
     }
 }
 
-fn file_item(node: usize, path: String, len: u64, executable: Option<bool>) -> DownloadItem {
-    DownloadItem::File(RemoteFile { node, path, len, is_executable: executable.unwrap_or(false) })
+fn file_item(
+    node: usize,
+    path: String,
+    len: u64,
+    executable: Option<bool>,
+    attributes: FileAttributes,
+) -> DownloadItem {
+    let is_executable = executable.unwrap_or(false);
+    DownloadItem::File(RemoteFile { node, path, len, is_executable, attributes })
 }
 
 /// Returns the item for a symlink that resolves to `resolved_path`, which is relative to the remote
@@ -122,9 +131,13 @@ async fn resolve_link_item<R: RemoteDirectory>(
     let reason = match locate(remote, resolved_path).await {
         Ok(located) => {
             let source_node = if located.nodes.contains(&node) { node } else { located.nodes[0] };
-            match super::locate::query_entry_kind(remote, source_node, &located.path).await {
-                Ok(Some(RemoteEntryKind::File { len, executable })) => {
-                    return Ok(file_item(source_node, located.path, len, executable));
+            match super::locate::query_entry(remote, source_node, &located.path).await {
+                Ok(Some(RemoteEntry {
+                    kind: RemoteEntryKind::File { len, executable },
+                    attributes,
+                    ..
+                })) => {
+                    return Ok(file_item(source_node, located.path, len, executable, attributes));
                 }
                 // The target is a directory, or does not exist. Advise a download that includes
                 // both the link and its target.
@@ -146,13 +159,13 @@ fn strip_directory<'a>(directory: &str, path: &'a str) -> Option<&'a str> {
     }
 }
 
-/// Lists `base_directory` recursively, and returns the type of each entry by its relative path.
+/// Lists `base_directory` recursively, and returns each entry by its relative path.
 async fn list_recursively<R: RemoteDirectory>(
     remote: &R,
     node: usize,
     base_directory: &str,
     report: &mut DownloadReport,
-) -> Result<BTreeMap<String, RemoteEntryKind>, DownloadError<R::Error>> {
+) -> Result<BTreeMap<String, (RemoteEntryKind, FileAttributes)>, DownloadError<R::Error>> {
     let mut prefetched_listings = list_in_one_call(remote, node, base_directory).await?;
     let mut entries = BTreeMap::new();
     // For each page to request: its directory, the name to start after, and the directory's depth.
@@ -173,13 +186,13 @@ async fn list_recursively<R: RemoteDirectory>(
                 continue;
             }
         };
-        if let Some((last_name, _)) = page.entries.last()
+        if let Some(RemoteEntry { name: last_name, .. }) = page.entries.last()
             && page.more
             && *last_name > start_after
         {
             pending_pages.push((directory.clone(), last_name.clone(), depth));
         }
-        for (name, kind) in page.entries {
+        for RemoteEntry { name, kind, attributes } in page.entries {
             let path = join_relative(&directory, &name);
             if !is_path_component(&name) || entries.contains_key(&path) {
                 report.missing.push(format!("{path:?}{node_suffix}: the name is not valid"));
@@ -191,7 +204,7 @@ async fn list_recursively<R: RemoteDirectory>(
             } else if kind == RemoteEntryKind::Directory {
                 pending_pages.push((path.clone(), String::new(), depth + 1));
             }
-            entries.insert(path, kind);
+            entries.insert(path, (kind, attributes));
         }
         if entries.len() + report.missing.len() > TRANSFER_FILES_MAX {
             let message =

@@ -71,15 +71,19 @@ impl RemoteDirectory for FakeNodes {
         if self.entries_by_node[node] == ["gone"] {
             return Err(FakeError("gone"));
         }
-        let mut entries: Vec<(String, RemoteEntryKind)> = Vec::new();
+        let mut entries: Vec<RemoteEntry> = Vec::new();
         for entry in &self.entries_by_node[node] {
             let (entry_path, kind, _) = parse_entry(entry);
             let (parent, name) = split_parent(entry_path);
             if parent == path && name > start_after {
-                entries.push((name.into(), kind));
+                entries.push(RemoteEntry {
+                    name: name.into(),
+                    kind,
+                    attributes: Default::default(),
+                });
             }
         }
-        entries.sort_by(|(left_name, _), (right_name, _)| left_name.cmp(right_name));
+        entries.sort_by(|left, right| left.name.cmp(&right.name));
         // Use short pages, so that every test exercises paging.
         let page_entries_max = 2;
         let has_more = entries.len() > page_entries_max;
@@ -282,7 +286,7 @@ async fn a_download_larger_than_the_free_space_is_refused() {
     let remote = fake_nodes(&["a=123"]);
     let root = locate(&remote, "").await.unwrap();
     for (free_bytes, should_fit) in [(2, false), (3, true)] {
-        let options = DownloadOptions { is_job_input: true, free_bytes: Some(free_bytes) };
+        let options = DownloadOptions { free_bytes: Some(free_bytes), ..Default::default() };
         assert_eq!(download(&remote, &root, destination.path(), options).await.is_ok(), should_fit);
     }
 }
