@@ -32,8 +32,8 @@ pub const SERVE: &str = "serve";
 pub const EGRESS: &str = "egress";
 
 /// The names that every agent reports, because stored jobs and the leaders of 0.26.0 require them.
-/// The list is closed.
-pub const ALWAYS_REPORTED: [&str; 35] = [
+/// [`NAMED_DATA`] is the one exception to this closed list.
+pub const ALWAYS_REPORTED: [&str; 36] = [
     "batch",
     "batch.managed",
     "batch.manifests",
@@ -55,6 +55,7 @@ pub const ALWAYS_REPORTED: [&str; 35] = [
     "files.batches",
     "images.user",
     "inputs",
+    NAMED_DATA,
     "inputs.jobs",
     "launch",
     "launch.frameworks",
@@ -75,6 +76,9 @@ pub const ALWAYS_REPORTED: [&str; 35] = [
 
 /// The job's results are saved before its exit is reported.
 pub const SAVE: &str = "save";
+/// The job reads named data. An agent of 0.26.0, which a raise of the feature level does not
+/// exclude, would use a directory of the job's code with that name instead.
+pub const NAMED_DATA: &str = "inputs.data";
 /// The job starts steps.
 pub const STEPS: &str = "steps";
 /// The job has `metrics` or `tracker`.

@@ -5,12 +5,13 @@
 use crate::encoding::chained_hash;
 use crate::job::{
     CheckpointPolicy, CompiledJob, Dependencies, GangSizing, Group, IsolationClass,
-    IsolationPolicy, NodeSelector, RequestedAmount, RequiredPaths, SuccessRule, TaskArray,
-    TaskShape,
+    IsolationPolicy, NodeSelector, RequestedAmount, RequiredPaths, Retention, SuccessRule,
+    TaskArray, TaskShape,
 };
 use crate::launch::{self, DataSources, find_launcher};
 use crate::limits::{PATH_CHECK_PATH_BYTES_MAX, RETRY_RESET_RUNTIME_MS};
 use crate::retry::{RetryPolicy, RetryRule};
+use crate::state::DataKey;
 use yard_common::Bytes;
 use yard_common::id::{PoolId, TaskRange};
 use yard_common::spec::gang::{self, Nodes, RanksPerNode, Resources};
@@ -99,6 +100,8 @@ pub fn compile(spec: &JobSpec, context: &CompileContext<'_>) -> CompiledJob {
         // The coordinator sets this, since it translates indices to positions.
         retry_of: None,
         shared_storage_marker: names_shared_storage(spec).then_some(true),
+        pinned_data: pinned_data(spec),
+        retention: Retention::of(spec, &main_shape),
         owner_secrets: None,
         original_name_hash: original_name_hash(spec),
         stall_timeout_ms: spec.stall.kill.map(|timeout| timeout.ms()),
@@ -120,6 +123,13 @@ pub fn compile(spec: &JobSpec, context: &CompileContext<'_>) -> CompiledJob {
         subscriptions: crate::portal::subscriptions(&spec.notify),
         shape: main_shape,
     }
+}
+
+fn pinned_data(spec: &JobSpec) -> Option<Box<[DataKey]>> {
+    let references = spec.inputs.values().filter_map(|input| input.data.as_ref());
+    // The coordinator has filled in the versions. There is no version 0, so apply would reject it.
+    let keys = references.map(|data| DataKey::new(data.name.as_str(), data.version.unwrap_or(0)));
+    Some(keys.collect::<Box<[_]>>()).filter(|keys| !keys.is_empty())
 }
 
 fn original_name_hash(spec: &JobSpec) -> Option<u64> {
@@ -215,7 +225,7 @@ fn required_paths(spec: &JobSpec) -> Option<RequiredPaths> {
     // An input that is optional or cannot be checked gets an empty path, so that the others keep
     // their indices.
     let inputs = spec.inputs.values().map(|input| {
-        let path = Some(input.path.as_str()).filter(|_| !input.optional);
+        let path = Some(input.path_text()).filter(|_| !input.optional);
         path.filter(|path| path.starts_with('/') && is_checkable(path)).unwrap_or_default().into()
     });
     let inputs: Vec<Box<str>> = inputs.collect();

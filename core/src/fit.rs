@@ -292,7 +292,7 @@ pub struct FreeResources {
     /// The free fraction of each GPU in ten-thousandths (*parts*), by the GPU's index in the
     /// inventory; 0 for an unhealthy or drained GPU.
     pub gpu_parts: Vec<u16>,
-    /// Whether the node holds no assignment, and is not a spare.
+    /// Whether no assignment or spare holds any of the node's resources.
     pub is_idle: bool,
 }
 
@@ -304,7 +304,7 @@ impl FreeResources {
         FreeResources {
             amounts: node.free_amounts(),
             gpu_parts: device_indices.map(|device_index| node.free_parts(device_index)).collect(),
-            is_idle: node.is_idle(),
+            is_idle: node.is_vacant(),
         }
     }
 

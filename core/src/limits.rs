@@ -110,6 +110,10 @@ pub const CONFIG_ENTRIES_MAX: usize = 100_000;
 pub const PERSONAL_SECRETS_MAX: usize = 32;
 /// Bytes of a setting's value, or of a volume definition.
 pub const CONFIG_ENTRY_BYTES_MAX: usize = 64 * 1024;
+/// Versions of named data in the cluster. More are rejected.
+pub const DATA_VERSIONS_MAX: usize = 200_000;
+/// Versions of named data that one user owns. More are rejected.
+pub const OWNER_DATA_VERSIONS_MAX: usize = 10_000;
 /// Experiments of the cluster.
 pub const EXPERIMENTS_MAX: usize = 1_000_000;
 
@@ -139,6 +143,13 @@ pub const FINISHED_JOBS_BYTES_MAX: u64 = 1 << 30;
 /// Each finished job counts as at least this many bytes, so that [`FINISHED_JOBS_BYTES_MAX`] also
 /// limits their number to [`FINISHED_JOBS_MAX`].
 pub const FINISHED_JOB_BYTES_MIN: u64 = FINISHED_JOBS_BYTES_MAX.div_ceil(FINISHED_JOBS_MAX as u64);
+/// The total weight of one user's finished jobs that are kept for their stored files, which allows
+/// [`FINISHED_JOBS_MAX`] of them. At the limit, the user's new jobs that store files are rejected.
+pub const OWNER_KEPT_JOBS_BYTES_MAX: u64 = FINISHED_JOBS_BYTES_MAX;
+/// Like [`OWNER_KEPT_JOBS_BYTES_MAX`], for all users together.
+pub const KEPT_JOBS_BYTES_MAX: u64 = 4 << 30;
+/// How long the expiry of a job's checkpoints is postponed while another job depends on it.
+pub const CHECKPOINT_EXPIRY_DEFERRAL_MS: u64 = 3_600_000;
 /// Rows of the usage table, one per day, owner, queue and GPU model. The oldest days are dropped
 /// first.
 pub const USAGE_ROWS_MAX: usize = 1_000_000;
@@ -463,6 +474,11 @@ const _: () = assert!(PER_INDEX_DEPENDENTS_MAX <= DEPENDENTS_MAX);
 const _: () = assert!(DEDUP_RETENTION_MS < FINISHED_JOB_RETENTION_MS);
 const _: () = assert!(FINISHED_JOBS_MAX as u64 <= JOBS_MAX);
 const _: () = assert!(OWNER_JOBS_MAX < JOBS_MAX);
+const _: () = assert!(
+    OWNER_KEPT_JOBS_BYTES_MAX + OWNER_JOBS_MAX * FINISHED_JOB_BYTES_MIN + OWNER_JOB_BYTES_MAX
+        < KEPT_JOBS_BYTES_MAX,
+    "one user cannot reach the cluster's limit, even once all of their jobs have finished"
+);
 const _: () = assert!(OWNER_JOBS_MAX * JOB_RECORD_BYTES < OWNER_JOB_BYTES_MAX);
 const _: () = assert!(
     (DEPENDENCIES_MAX as u64 + 1) * (SPEC_BYTES_MAX as u64 + JOB_RECORD_BYTES)

@@ -14,6 +14,7 @@ pub const GENERAL_POINTS: &[&str] = &[
     "agent detected a rolled-back disk",
     "answered request retried",
     "arbiters vouched for a node",
+    "attempt waited for copies of outputs",
     "stalled attempt stopped",
     "eviction limit delayed a node loss",
     "cancel raced with the exit",
@@ -66,6 +67,8 @@ pub const GENERAL_POINTS: &[&str] = &[
     "unsynced entries lost",
     // A coordinator voted again in the same term, for a candidate with a higher id.
     "vote moved within a term",
+    // The attempt had failed or was stopped.
+    "wait for copies of outputs ended early",
     "wall clock jumped",
 ];
 

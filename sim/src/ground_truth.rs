@@ -105,6 +105,8 @@ pub struct GroundTruth {
     /// Allocations whose ranks exited early on one node, because the cluster had stopped the gang's
     /// ranks on another.
     pub exited_after_peer_stopped: BTreeSet<AllocationId>,
+    /// The (machine index, assignment) pairs whose outputs have a second copy.
+    pub copied_outputs: BTreeSet<(usize, AssignmentId)>,
     /// Jobs by id.
     pub jobs: BTreeMap<JobId, JobTruth>,
     /// The indexes of the machines on which every preparation fails.
@@ -149,6 +151,7 @@ impl GroundTruth {
             gpu_grants: BTreeMap::new(),
             created_after_kill_deadline: BTreeSet::new(),
             exited_after_peer_stopped: BTreeSet::new(),
+            copied_outputs: BTreeSet::new(),
             jobs: BTreeMap::new(),
             broken_machines: BTreeSet::new(),
             old_agent_machines: BTreeSet::new(),

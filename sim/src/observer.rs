@@ -16,9 +16,9 @@ use yard_common::id::{
 use yard_common::state::{NodeState, TaskState};
 use yard_core::agent::{AssignmentId, Fence, ObservedExit, ReportKind};
 use yard_core::command::{
-    AccessCommand, Actor, ClusterCommand, Command, ConfigCommand, Envelope, FEATURE_LEVEL_MAX,
-    FeatureLevelRaise, JobCommand, NodeCommand, NodeReportBatch, PoolConfig, Rejection, Reply,
-    Role, RoleGrant, TokenScope,
+    AccessCommand, Actor, ClusterCommand, Command, ConfigCommand, Envelope, FeatureLevelRaise,
+    JobCommand, NodeCommand, NodeReportBatch, PoolConfig, Rejection, Reply, Role, RoleGrant,
+    TokenScope,
 };
 use yard_core::event::{ApplyResult, Event};
 use yard_core::state::State;
@@ -454,11 +454,7 @@ impl World {
         commands.push((Actor::Leader, Command::Cluster(initialize)));
         let set_voters = ClusterCommand::SetVoters { voters: voters.clone(), new_voters: None };
         commands.push((Actor::Leader, Command::Cluster(set_voters)));
-        // Odd seeds stay one level behind, like a cluster between an upgrade and `raise-level`,
-        // unless their jobs need the latest level.
-        let is_one_level_behind =
-            self.scenario.seed % 2 == 1 && !self.scenario.has_managed_checkpoints;
-        for level in 1..=FEATURE_LEVEL_MAX.0 - u32::from(is_one_level_behind) {
+        for level in 1..=self.scenario.feature_level().0 {
             let version = "0.1.0".into();
             let supported_by = voters.clone();
             let raise = FeatureLevelRaise { level: FeatureLevel(level), version, supported_by };

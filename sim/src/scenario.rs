@@ -6,6 +6,8 @@ use crate::overload::FIRST_OVERLOAD_SEED;
 use crate::preemption::FIRST_PREEMPTION_SEED;
 use crate::rng::Rng;
 use crate::watchdog::FIRST_WATCHDOG_SEED;
+use yard_common::id::FeatureLevel;
+use yard_core::command::FEATURE_LEVEL_MAX;
 
 /// The parameters of one run.
 #[derive(Clone, Debug)]
@@ -73,6 +75,14 @@ const LEASE_FAULT_KINDS: [FaultKind; 6] = [
 ];
 
 impl Scenario {
+    /// The cluster's feature level. Odd seeds stay one level behind, like a cluster between an
+    /// upgrade and `raise-level`, unless their jobs need the latest level.
+    #[must_use]
+    pub fn feature_level(&self) -> FeatureLevel {
+        let is_one_level_behind = self.seed % 2 == 1 && !self.has_managed_checkpoints;
+        FeatureLevel(FEATURE_LEVEL_MAX.0 - u32::from(is_one_level_behind))
+    }
+
     /// Draws the scenario of a seed.
     #[must_use]
     pub fn new(seed: u64) -> Scenario {

@@ -8,8 +8,10 @@ use crate::machine::PowerState;
 use crate::machine_faults::MachineFaultKind;
 use crate::managed_checkpoints::CheckpointWorker;
 use crate::message::{AgentWork, Event, Hello, Message, Party};
+use crate::output_copies::CopyWait;
 use crate::relay::Route;
 use crate::world::World;
+use std::collections::BTreeMap;
 use std::rc::Rc;
 use yard_common::id::{BootId, LeaseId, NodeId, Sequence};
 use yard_common::state::AssignmentState;
@@ -66,6 +68,8 @@ pub struct SimulatedAgent {
     pub pending_maintenance: Option<PendingMaintenance>,
     /// The work for managed checkpoints, and its progress.
     pub checkpoint_worker: CheckpointWorker,
+    /// The waits for copies of outputs, including finished ones.
+    pub copy_waits: BTreeMap<AssignmentId, CopyWait>,
 }
 
 /// A request for a maintenance window that the leader has not granted yet. During such a window,
@@ -162,6 +166,7 @@ impl World {
             should_fail_flush: false,
             pending_maintenance: None,
             checkpoint_worker: CheckpointWorker::default(),
+            copy_waits: BTreeMap::new(),
         });
         self.write_trace(|_| format!("agent {machine_index} starts"));
         self.schedule_delayed_hello(machine_index);

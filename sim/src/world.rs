@@ -318,7 +318,7 @@ impl World {
             Some(Event::ShimEventArrived { start_count, id, event, .. })
                 if is_same_agent(start_count) =>
             {
-                self.step_agent(machine_index, yard_core::agent::Input::Shim(id, event));
+                self.on_shim_event(machine_index, id, event);
             }
             Some(Event::DeadlineCheck { boot_count, .. }) if machine.boot_count == boot_count => {
                 self.enforce_kill_deadlines(machine_index);

@@ -384,6 +384,7 @@ impl EventLoop {
                     // Apply and persist the set before replying.
                     self.process_inputs()?;
                     self.shorten_save_timeouts();
+                    self.end_needless_copy_waits();
                     self.remove_unused_shim_inputs(&new_ids);
                     let _ = reply.send(());
                 }
@@ -413,6 +414,9 @@ impl EventLoop {
                 }
                 Ok(Request::SlowStage(id, stage, started_wall_ms)) => {
                     self.on_slow_stage(id, stage, started_wall_ms);
+                }
+                Ok(Request::CopyWait(id, reason, since_wall_ms)) => {
+                    self.on_copy_wait(id, reason, since_wall_ms);
                 }
                 Ok(Request::FetchResult(id, result)) => self.on_fetch_result(id, result),
                 Ok(Request::SaveResult(id, losses)) => self.on_save_result(id, &losses),

@@ -147,7 +147,8 @@ pub struct AssignmentStatus {
     /// A description of its processes that were killed but have not exited. Until they do, the
     /// assignment is not reaped and keeps its resources.
     pub stuck_processes: Option<String>,
-    /// The slow prepare step in progress, and its start time in UTC milliseconds.
+    /// The slow prepare step in progress, or the reason why the outputs wait for their copy, and
+    /// its start time in UTC milliseconds.
     pub slow_prepare_step: Option<(String, u64)>,
 }
 
@@ -185,6 +186,8 @@ pub(super) enum Request {
     HealthCheckResult(AssignmentId, Result<(), StartFailure>),
     /// The named stage is slow; it started at this time, in UTC milliseconds.
     SlowStage(AssignmentId, &'static str, u64),
+    /// The outputs wait for their second copy, for this reason and since this time.
+    CopyWait(AssignmentId, String, u64),
     /// The stages have fetched everything that an assignment needs, or one has failed.
     FetchResult(AssignmentId, Result<(), StartFailure>),
     /// The stages have finished saving; the messages describe the data that could not be saved.
@@ -386,6 +389,20 @@ impl DriverHandle {
         started_wall_ms: u64,
     ) -> Result<(), DriverError> {
         self.send(Request::SlowStage(id, stage, started_wall_ms)).await
+    }
+
+    /// Reports that an assignment's data is saved, but that its outputs have had no second copy
+    /// since `since_wall_ms`, in UTC milliseconds. A repeated call updates the reason.
+    ///
+    /// # Errors
+    /// If the driver has stopped.
+    pub async fn report_copy_wait(
+        &self,
+        id: AssignmentId,
+        reason: String,
+        since_wall_ms: u64,
+    ) -> Result<(), DriverError> {
+        self.send(Request::CopyWait(id, reason, since_wall_ms)).await
     }
 
     /// Reports that the stages have fetched everything that an assignment needs, or that one

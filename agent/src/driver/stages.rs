@@ -15,13 +15,16 @@ use std::io::Write;
 use tokio::sync::mpsc;
 use tokio::sync::mpsc::error::TrySendError;
 use yard_agent_base::task_files::{open_for_appending, record_event};
+use yard_agent_data::outputs::COLLECTION_PLAN_FILE;
 use yard_agent_shim::launch::{AssignmentDetails, ShimInput};
 use yard_common::cause::{Fault, PrepareStep};
+use yard_common::id::FeatureLevel;
 use yard_common::limits::CHECKPOINT_WAIT_MS_MAX;
 use yard_common::node_event::EventKind;
 use yard_core::agent::{AssignmentId, DesiredPhase, Input, ShimEvent};
 
-/// The timeout for saving, in milliseconds. Data that is not saved in time is reported as lost.
+/// The timeout for saving, in milliseconds. Data that is not saved in time is reported as lost. It
+/// does not limit the wait for second copies of outputs.
 const SAVE_TIMEOUT_MS: u64 = 600_000;
 /// The timeout for saving if the assignment was stopped, in milliseconds.
 const SAVE_TIMEOUT_AFTER_STOP_MS: u64 = 120_000;
@@ -48,6 +51,8 @@ pub enum StageRequest {
         /// The timeout, in milliseconds.
         timeout_ms: u64,
     },
+    /// Finish the save without waiting any longer for second copies of the outputs.
+    EndCopyWait(AssignmentId),
     /// Release the fetched data, even if it is incomplete. The reply is
     /// `DriverHandle::report_staged_data_released`.
     Release(AssignmentId),
@@ -64,6 +69,11 @@ pub(super) struct StagingState {
     /// Assignments that are being saved, each with its timeout in milliseconds. All their processes
     /// have exited.
     saving: BTreeMap<AssignmentId, u64>,
+    /// Assignments that had files to collect when their processes exited. They need a release.
+    collected: BTreeSet<AssignmentId>,
+    /// Those of `saving` that were reported as awaiting a copy, each with the feature level at its
+    /// placement.
+    awaiting_copy: BTreeMap<AssignmentId, FeatureLevel>,
 }
 
 impl StagingState {
@@ -85,6 +95,7 @@ impl StagingState {
     pub(super) fn forget(&mut self, id: AssignmentId) {
         self.may_need_save.remove(&id);
         self.saving.remove(&id);
+        self.awaiting_copy.remove(&id);
     }
 }
 
@@ -94,6 +105,13 @@ impl EventLoop {
             .staging
             .as_ref()
             .is_some_and(|staging_options| (staging_options.has_stages)(&shim_input.assignment))
+    }
+
+    /// Whether the assignment may have left files. For a job without stages, the shim removes the
+    /// plan if it finds none, so that short tasks skip the staging task.
+    fn has_collection_plan(&self, id: AssignmentId) -> bool {
+        self.options.staging.is_some()
+            && self.paths.shim_dir(id).join(COLLECTION_PLAN_FILE).exists()
     }
 
     /// Starts tracking an assignment if it has stages. Returns whether it has any.
@@ -180,7 +198,9 @@ impl EventLoop {
 
     /// Requests the save of an assignment's data, if needed. Returns whether a save is now pending.
     fn request_save(&mut self, id: AssignmentId) -> bool {
-        if !self.staging.may_need_save.remove(&id) || !self.may_have_started(id) {
+        let needs_save = self.staging.may_need_save.remove(&id)
+            || self.has_collection_plan(id) && self.staging.collected.insert(id);
+        if !needs_save || !self.may_have_started(id) {
             return false;
         }
         let is_stopped =
@@ -237,6 +257,32 @@ impl EventLoop {
         }
     }
 
+    /// Records that an assignment's outputs are slow to get their second copy, and why. The cluster
+    /// then gives its resources to other jobs.
+    pub(super) fn on_copy_wait(&mut self, id: AssignmentId, reason: String, since_wall_ms: u64) {
+        self.set_slow_prepare_step(id, Some((reason, since_wall_ms)));
+        if !self.staging.saving.contains_key(&id) || self.staging.awaiting_copy.contains_key(&id) {
+            return;
+        }
+        let Some(shim_input) = self.read_shim_input(id) else { return };
+        self.staging.awaiting_copy.insert(id, shim_input.assignment.feature_level);
+        self.cpu_allocator.free(id);
+        self.automaton_inputs.push_back(Input::AwaitsCopy(id));
+        self.end_needless_copy_waits();
+    }
+
+    /// Ends the waits for copies of attempts that can no longer succeed. The node's queue makes
+    /// those copies later.
+    pub(super) fn end_needless_copy_waits(&self) {
+        for (id, level) in &self.staging.awaiting_copy {
+            let record = self.persistent_state().records.get(id);
+            if !record.is_some_and(|record| record.needs_copy(*level)) {
+                // If the queue is full, the next desired set repeats the request.
+                self.send_stage_request(StageRequest::EndCopyWait(*id));
+            }
+        }
+    }
+
     /// Whether a rank may have run, counting events that the automaton has not processed yet.
     fn may_have_started(&self, id: AssignmentId) -> bool {
         let implies_start = |event: &ShimEvent| match event {
@@ -270,6 +316,7 @@ impl EventLoop {
                 record_event(&log_directory, &EventKind::WriteLoss.warning(message));
             }
         }
+        self.staging.awaiting_copy.remove(&id);
         if self.staging.saving.remove(&id).is_some() {
             self.automaton_inputs.extend(loss_messages.first().map(|_| Input::WritesLost(id)));
             self.automaton_inputs.push_back(Input::Shim(id, ShimEvent::Reaped));
@@ -280,11 +327,13 @@ impl EventLoop {
     /// Otherwise the shim directory must remain until the release has finished, so that the next
     /// agent can repeat the release.
     pub(super) fn start_stage_release_if_needed(
-        &self,
+        &mut self,
         id: AssignmentId,
         shim_input: Option<&ShimInput>,
     ) -> bool {
-        let has_stages = shim_input.is_some_and(|shim_input| self.has_stages(shim_input));
+        let has_stages = self.staging.collected.remove(&id)
+            || shim_input.is_some_and(|shim_input| self.has_stages(shim_input))
+            || self.has_collection_plan(id);
         if !has_stages {
             return false;
         }

@@ -5,7 +5,8 @@
 //! exited, and finally *releases* the data.
 
 use super::{
-    Stage, StageContext, StageFuture, StagedAssignment, prefetch, stages_of, unpreserved_model,
+    Stage, StageContext, StageFuture, StagedAssignment, outputs, prefetch, stages_of,
+    unpreserved_model,
 };
 use crate::driver::{StageRequest, StartFailure};
 use std::collections::BTreeMap;
@@ -14,7 +15,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep_until, timeout};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 use yard_agent_base::prepare_error::PrepareError;
 use yard_agent_base::secret_files;
 use yard_agent_base::shim_dir::SHIM_INPUT_FILE;
@@ -27,6 +28,9 @@ use yard_runtime::shutdown::CancellationToken;
 
 /// A stage that takes longer is reported as slow.
 const SLOW_STAGE_THRESHOLD: Duration = Duration::from_millis(500);
+/// If the copies of outputs take longer, the attempt's resources are released meanwhile. That costs
+/// a Raft command, which a quick copy must not.
+const SLOW_COPY_THRESHOLD: Duration = Duration::from_secs(1);
 /// If a background stage takes this much longer, the job's Python packages are installed meanwhile.
 const PACKAGE_PREFETCH_DELAY: Duration = Duration::from_secs(2);
 
@@ -45,7 +49,7 @@ pub(crate) async fn run(
         context,
         tokio_tasks: JoinSet::new(),
         fetches: BTreeMap::new(),
-        save_deadlines: BTreeMap::new(),
+        saves: BTreeMap::new(),
     };
     runner.tokio_tasks.spawn(super::copy_queue::run(runner.context.clone()));
     runner.tokio_tasks.spawn(async move {
@@ -78,8 +82,15 @@ struct StageRunner {
     context: Arc<StageContext>,
     tokio_tasks: JoinSet<()>,
     fetches: BTreeMap<AssignmentId, FetchHandle>,
-    /// The deadline of each assignment's save. A later request can only move it earlier.
-    save_deadlines: BTreeMap<AssignmentId, watch::Sender<Instant>>,
+    saves: BTreeMap<AssignmentId, SaveHandle>,
+}
+
+/// Controls the Tokio task that saves an assignment's data.
+struct SaveHandle {
+    /// The deadline of the stages. A later request can only move it earlier.
+    deadline_tx: watch::Sender<Instant>,
+    /// Ends the wait for the copies of outputs, which has no deadline.
+    end_copy_wait: CancellationToken,
 }
 
 /// Controls the Tokio task that fetches an assignment's data.
@@ -116,19 +127,23 @@ impl StageRunner {
             }
             StageRequest::Save { id, timeout_ms } => {
                 let deadline = Instant::now() + Duration::from_millis(timeout_ms);
-                if let Some(deadline_tx) = self.save_deadlines.get(&id) {
+                if let Some(SaveHandle { deadline_tx, .. }) = self.saves.get(&id) {
                     deadline_tx.send_modify(|current| *current = deadline.min(*current));
                     return;
                 }
                 let (deadline_tx, deadline_rx) = watch::channel(deadline);
-                self.save_deadlines.insert(id, deadline_tx);
+                let end_copy_wait = CancellationToken::new();
+                let save = save(context.clone(), id, deadline_rx, end_copy_wait.clone());
+                self.saves.insert(id, SaveHandle { deadline_tx, end_copy_wait });
                 self.tokio_tasks.spawn(async move {
-                    let losses = save(&context, id, deadline_rx).await;
-                    let _ = context.driver.report_save_result(id, losses).await;
+                    let _ = context.driver.report_save_result(id, save.await).await;
                 });
             }
+            StageRequest::EndCopyWait(id) => {
+                self.saves.get(&id).inspect(|save| save.end_copy_wait.cancel());
+            }
             StageRequest::Release(id) => {
-                self.save_deadlines.remove(&id);
+                self.saves.remove(&id).inspect(|save| save.end_copy_wait.cancel());
                 let active_fetch = self.fetches.remove(&id);
                 self.tokio_tasks.spawn(async move {
                     if let Some(FetchHandle { cancel, done_rx }) = active_fetch {
@@ -203,15 +218,16 @@ pub(super) async fn ensure_account(staged: &StagedAssignment) -> Result<(), Star
     Ok(())
 }
 
-/// Calls `save` on each stage of an assignment, in reverse order. Returns messages that describe
-/// any lost data.
+/// Calls `save` on each stage of an assignment, in reverse order, and then waits for the copies of
+/// its outputs. Returns messages that describe any lost data.
 async fn save(
-    context: &Arc<StageContext>,
+    context: Arc<StageContext>,
     id: AssignmentId,
     mut deadline_rx: watch::Receiver<Instant>,
+    end_copy_wait: CancellationToken,
 ) -> Vec<String> {
     // If the shim's input is unreadable, nothing was fetched and nothing ran.
-    let Ok(staged) = load_assignment(context, id) else { return Vec::new() };
+    let Ok(staged) = load_assignment(&context, id) else { return Vec::new() };
     let mut all_losses = Vec::new();
     for stage in stages_of(&staged.launch).rev() {
         match save_until_deadline(stage.save(&staged), &mut deadline_rx).await {
@@ -225,8 +241,38 @@ async fn save(
     }
     if !all_losses.is_empty() {
         all_losses.extend(super::unsaved_files::keep(&staged).await);
+    } else if outputs::needs_copies(&staged.launch) {
+        let result = end_copy_wait.run_until_cancelled(wait_for_copies(&staged)).await;
+        all_losses.extend(result.and_then(Result::err));
     }
     all_losses
+}
+
+/// Waits until the outputs have their second copy. Reports the wait to the driver if it is slow.
+async fn wait_for_copies(staged: &StagedAssignment) -> Result<(), String> {
+    let since_wall_ms = sys::wall_ms();
+    let driver = &staged.context.driver;
+    let report = |reason| driver.report_copy_wait(staged.shim_input.id, reason, since_wall_ms);
+    let (reason_tx, mut reason_rx) = watch::channel("the upload is in progress".to_string());
+    let on_status = |reason| drop(reason_tx.send_replace(reason));
+    let report_reasons = async {
+        sleep(SLOW_COPY_THRESHOLD).await;
+        loop {
+            let reason = reason_rx.borrow_and_update().clone();
+            let _ = report(reason).await;
+            // The sender outlives this future.
+            let _ = reason_rx.changed().await;
+        }
+    };
+    let result = tokio::select! {
+        result = outputs::wait_for_copies(staged, &on_status) => result,
+        never = report_reasons => never,
+    };
+    if let Err(reason) = &result {
+        // A loss that follows this report is that of a copy, so the task is not run again.
+        let _ = report(reason.clone()).await;
+    }
+    result
 }
 
 /// Runs one stage's save. Returns `None` if it was cancelled at the deadline.

@@ -157,6 +157,25 @@ async fn a_job_is_reaped_only_after_its_outputs_are_saved() {
     new_node.driver.shutdown().await.unwrap();
 }
 
+#[tokio::test]
+async fn a_wait_for_copies_outlasts_a_stop_and_ends_when_the_leader_drops_the_assignment() {
+    let (mut node, mut requests) = start_node_with_staging(DataDirectory::new()).await;
+    let id = assignment_id(1);
+    node.start_job(1, STAGED_JOB_YAML).await;
+    assert_eq!(next_request(&mut requests).await, StageRequest::Fetch(id));
+    node.driver.report_fetch_result(id, Ok(())).await.unwrap();
+    assert!(matches!(next_request(&mut requests).await, StageRequest::Save { .. }));
+    node.driver.report_copy_wait(id, "no space".into(), 5).await.unwrap();
+    let phase = DesiredPhase::Stop { cause: ExitCause::TimedOut, grace_ms: 0 };
+    node.send_desired_set(vec![desired_entry(1, single_task_chain(), phase)], Vec::new()).await;
+    let (_, statuses) = node.driver.statuses().await.unwrap();
+    assert_eq!(statuses[0].slow_prepare_step, Some(("no space".into(), 5)));
+    assert!(requests.is_empty());
+    node.send_desired_set(Vec::new(), Vec::new()).await;
+    assert_eq!(next_request(&mut requests).await, StageRequest::EndCopyWait(id));
+    node.driver.shutdown().await.unwrap();
+}
+
 /// While an agent shuts down, tasks may still exit after its staging service has stopped.
 #[tokio::test]
 async fn the_next_agent_saves_outputs_that_a_stopping_agent_could_not() {

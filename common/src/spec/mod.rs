@@ -56,6 +56,7 @@ pub mod gpus;
 pub mod interpreter;
 pub mod job;
 pub mod metrics;
+pub mod named_data;
 pub mod parameter;
 pub mod placeholder;
 pub mod policy;
@@ -212,6 +213,10 @@ impl JobSpec {
         if let Some(batch) = &mut fields.batch {
             batch.max_failed_items = scalar::Count::SMALLEST;
         }
+        if let Some(checkpoint) = &mut fields.checkpoint {
+            checkpoint.keep_for = None;
+        }
+        fields.outputs.1.clear();
         let mut json = fields.write_record(JsonDetail::NonDefaultFields);
         if let Json::Map(fields) = &mut json {
             fields.retain(|(key, _)| !COORDINATOR_ONLY_FIELDS.contains(&key.as_str()));

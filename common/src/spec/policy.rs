@@ -284,6 +284,9 @@ record! {
         /// With `own`, each node restores only the files that it saved, and the small files of the
         /// others. Only without `dir`. Defaults to `all`.
         restore: Option<RestoreScope> = None,
+        /// How long the cluster stores the checkpoints after the job has finished. Only without
+        /// `dir`. Defaults to the queue's setting, or else until `yard rm`.
+        keep_for: Option<DurationMs> = None,
     }
 }
 
@@ -337,7 +340,14 @@ impl Checkpoint {
 
 fn check_checkpoint(checkpoint: &Checkpoint, map: &MapView<'_>, walk: &mut Walk) {
     check_not_zero("every", checkpoint.every, map, walk);
+    check_not_zero("keep_for", checkpoint.keep_for, map, walk);
     checkpoint_path::check(checkpoint, map, walk);
+    let has_foreign_expiry = checkpoint.keep_for.is_some() && !checkpoint.is_managed();
+    if let Some(node) = map.get("keep_for").filter(|_| has_foreign_expiry) {
+        let message = "the cluster never deletes the checkpoints in dir";
+        let issue = Issue::new(ErrorCode::Conflict, message, "remove keep_for or dir");
+        walk.within("keep_for", |walk| walk.reject(node, issue));
+    }
     if checkpoint.is_managed() {
         // An invalid `dir` is replaced by the default, and has been reported already.
         let has_invalid_dir = map.get("dir").is_some_and(|dir| {

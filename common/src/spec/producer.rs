@@ -106,7 +106,7 @@ impl Input {
     /// submission.
     #[must_use]
     pub fn producer(&self) -> Option<(Producer, &str)> {
-        let path = self.path.as_str();
+        let path = self.path_text();
         let (producer, path) = match &self.job {
             Some(producer) => (producer.clone(), path),
             None => split_job_and_path(path)
@@ -145,14 +145,22 @@ pub fn split_output_and_path(path: &str) -> (&str, &str) {
     path.split_once('/').unwrap_or((path, ""))
 }
 
-/// Checks that the `path` of an input with a `job` starts with an output name. If not, reports a
-/// problem to `walk`. `input_node` is the input's entry in the job file.
+/// Checks that an input has one source, and that the `path` of an input with a `job` starts with an
+/// output name. `input_node` is the input's entry in the job file.
 pub(super) fn check_input(input: &Input, input_node: &MapView<'_>, walk: &mut Walk) {
-    if input.job.is_some() && input.producer().is_none() {
+    let is_set = |key| input_node.get(key).is_some_and(|node| !node.is_null());
+    let issue = if input.data.is_some() && (is_set("path") || input.job.is_some() || input.cache) {
+        let message = "data cannot be combined with path, job or cache";
+        Issue::new(ErrorCode::Conflict, message, "keep only data; for a part, write NAME/PATH")
+    } else if !is_set("path") && !is_set("data") {
+        Issue::new(ErrorCode::FieldMissing, "the input has no source", "add path or data")
+    } else if input.job.is_some() && input.path.is_some() && input.producer().is_none() {
         let message = "with job, the path starts with the name of an output of that job";
-        let issue = Issue::new(ErrorCode::BadPath, message, "write path: model, or model/best.pt");
-        walk.report(input_node.location, input.path.to_string(), issue);
-    }
+        Issue::new(ErrorCode::BadPath, message, "write path: model, or model/best.pt")
+    } else {
+        return;
+    };
+    walk.report(input_node.location, input.path_text().into(), issue);
 }
 
 #[cfg(test)]

@@ -645,7 +645,7 @@ impl<'tree> RuleChecker<'_, 'tree> {
             return;
         }
         for (id, input) in &self.job.inputs {
-            let path = input.path.as_str();
+            let Some(path) = input.path.as_ref().map(|path| path.as_str()) else { continue };
             let is_mounted = self.job.mounts.iter().any(|mount| mount.covers(path));
             // Another job's output is named with the `job` field, or as `JOB:OUTPUT` in the path.
             // `producer` recognizes both forms, but only if the output's name is valid.

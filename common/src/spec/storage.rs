@@ -8,6 +8,8 @@
 use super::declare::{keyword_enum, record};
 use super::json::Json;
 use super::json_schema::Schema;
+use super::named_data::DataRef;
+use super::policy::check_not_zero;
 use super::problem::Issue;
 use super::producer::{Producer, check_input};
 use super::scalar::Count;
@@ -177,13 +179,24 @@ record! {
     pub struct Input short "path" check check_input {
         /// Path of the input, or `JOB:OUTPUT`. A relative path is on one of the job's mounts, or in
         /// `code`.
-        path: AnyPath,
+        path: Option<AnyPath> = None,
+        /// Named data of the workspace, instead of `path`: `NAME[@VERSION][/PATH]`. Defaults to the
+        /// version that is the newest at submission.
+        data: Option<DataRef> = None,
         /// Job that produces the input. `path` then starts with the name of its output.
         job: Option<Producer> = None,
         /// Whether each node copies the input to its local disk.
         cache: bool = false,
         /// Whether the job runs even if the input is missing.
         optional: bool = false,
+    }
+}
+
+impl Input {
+    /// The field `path`; empty for named data.
+    #[must_use]
+    pub fn path_text(&self) -> &str {
+        self.path.as_ref().map_or("", AnyPath::as_str)
     }
 }
 
@@ -219,7 +232,7 @@ impl Output {
 
 record! {
     /// The mapping form of an [`Output`].
-    pub struct OutputForm {
+    pub struct OutputForm check check_output {
         /// Parent directory in which the job's own output directory is created.
         under: Option<AnyPath> = None,
         /// Subdirectory of the job's own output directory. Requires `under`.
@@ -227,23 +240,47 @@ record! {
         /// An absolute path is the exact output directory, which is created if needed. A relative
         /// path is a file or directory below the working directory.
         path: Option<AnyPath> = None,
+        /// How long the cluster stores the output. Defaults to the queue's setting, or else until
+        /// `yard rm`.
+        keep: Option<DurationMs> = None,
     }
 }
 
-impl SpecValue for Output {
-    fn read(node: &Node, walk: &mut Walk) -> Option<Output> {
+fn check_output(form: &OutputForm, map: &MapView<'_>, walk: &mut Walk) {
+    check_not_zero("keep", form.keep, map, walk);
+    let is_absolute = form.path.as_ref().is_some_and(|path| path.as_str().starts_with('/'));
+    if let Some(node) = map.get("keep")
+        && form.keep.is_some()
+        && (is_absolute || form.under.is_some())
+    {
+        let message = "the cluster never deletes an output with under or an absolute path";
+        let issue = Issue::new(ErrorCode::Conflict, message, "remove keep");
+        walk.within("keep", |walk| walk.reject(node, issue));
+    }
+}
+
+/// An entry of [`Outputs`].
+#[derive(Clone, PartialEq)]
+struct OutputEntry {
+    output: Output,
+    keep: Option<DurationMs>,
+}
+
+impl SpecValue for OutputEntry {
+    fn read(node: &Node, walk: &mut Walk) -> Option<OutputEntry> {
         if matches!(node.value, Value::Scalar(..)) && !node.is_null() {
-            let under = AnyPath::read(node, walk)?;
-            return Some(Output::Under { under, suffix: None });
+            let output = Output::Under { under: AnyPath::read(node, walk)?, suffix: None };
+            return Some(OutputEntry { output, keep: None });
         }
-        let OutputForm { under, suffix, path } = OutputForm::read(node, walk)?;
+        let OutputForm { under, suffix, path, keep } = OutputForm::read(node, walk)?;
+        let entry = |output| Some(OutputEntry { output, keep });
         let issue = match (under, suffix, path) {
-            (None, None, None) => return Some(Output::Default),
+            (None, None, None) => return entry(Output::Default),
             (None, None, Some(path)) if path.as_str().starts_with('/') => {
-                return Some(Output::Path(path));
+                return entry(Output::Path(path));
             }
-            (None, None, Some(path)) => return Some(Output::Workdir(path)),
-            (Some(under), suffix, None) => return Some(Output::Under { under, suffix }),
+            (None, None, Some(path)) => return entry(Output::Workdir(path)),
+            (Some(under), suffix, None) => return entry(Output::Under { under, suffix }),
             (None, Some(_), None) => {
                 let fix = "add under: the parent of the job's output directory";
                 Issue::new(ErrorCode::FieldMissing, "suffix needs under", fix)
@@ -258,14 +295,14 @@ impl SpecValue for Output {
     }
 
     fn write(&self, detail: JsonDetail) -> Json {
-        let to_json_mapping = |under: Option<&AnyPath>,
-                               suffix: &Option<RelPath>,
-                               path: Option<&AnyPath>| {
-            let under = under.cloned();
-            let path = path.cloned();
-            OutputForm { under, suffix: suffix.clone(), path }.write(JsonDetail::NonDefaultFields)
-        };
-        match self {
+        let to_json_mapping =
+            |under: Option<&AnyPath>, suffix: &Option<RelPath>, path: Option<&AnyPath>| {
+                let under = under.cloned();
+                let path = path.cloned();
+                OutputForm { under, suffix: suffix.clone(), path, keep: self.keep }
+                    .write(JsonDetail::NonDefaultFields)
+            };
+        match &self.output {
             Output::Default => to_json_mapping(None, &None, None),
             Output::Under { under, suffix: None } => under.write(detail),
             Output::Under { under, suffix } => to_json_mapping(Some(under), suffix, None),
@@ -274,22 +311,37 @@ impl SpecValue for Output {
     }
 }
 
-/// The outputs of a job, by id. A job file may also just list the ids, and each output is then
-/// [`Output::Default`].
+/// The outputs of a job by id, and the field `keep` of those that have it. A job file may also just
+/// list the ids, and each output is then [`Output::Default`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Outputs(pub BTreeMap<Ident, Output>);
+pub struct Outputs(pub BTreeMap<Ident, Output>, pub(super) BTreeMap<Ident, DurationMs>);
+
+impl Outputs {
+    /// The field `keep` of an output.
+    #[must_use]
+    pub fn keep(&self, id: &Ident) -> Option<DurationMs> {
+        self.1.get(id).copied()
+    }
+}
 
 impl SpecValue for Outputs {
     fn read(node: &Node, walk: &mut Walk) -> Option<Outputs> {
         if node.is_null() || matches!(node.value, Value::Map(_)) {
-            return BTreeMap::read(node, walk).map(Outputs);
+            let entries: BTreeMap<Ident, OutputEntry> = BTreeMap::read(node, walk)?;
+            let keep = entries.iter().filter_map(|(id, entry)| Some((id.clone(), entry.keep?)));
+            let keep = keep.collect();
+            let outputs = entries.into_iter().map(|(id, entry)| (id, entry.output));
+            return Some(Outputs(outputs.collect(), keep));
         }
         let ids: Vec<Ident> = Vec::read(node, walk)?;
-        Some(Outputs(ids.into_iter().map(|id| (id, Output::Default)).collect()))
+        Some(Outputs(ids.into_iter().map(|id| (id, Output::Default)).collect(), BTreeMap::new()))
     }
 
     fn write(&self, detail: JsonDetail) -> Json {
-        self.0.write(detail)
+        let entry = |(id, output): (&Ident, &Output)| {
+            (id.clone(), OutputEntry { output: output.clone(), keep: self.keep(id) })
+        };
+        self.0.iter().map(entry).collect::<BTreeMap<_, _>>().write(detail)
     }
 
     fn field_outlines() -> Vec<FieldOutline> {
@@ -312,7 +364,7 @@ record! {
         dir: Option<AbsPath> = None,
         /// Maximum log size per rank. The middle of a longer log is dropped.
         max_per_rank: Bytes = Logs::DEFAULT.max_per_rank,
-        /// How long a node keeps the logs and outputs of a finished attempt.
+        /// How long the logs and undeclared files of a finished attempt are kept.
         keep: DurationMs = Logs::DEFAULT.keep,
         /// Has no effect: the values of a job's secrets are always masked in its logs.
         mask_secrets: bool = false,

@@ -4,6 +4,7 @@
 use crate::{parse_invalid, parse_valid};
 use std::collections::BTreeSet;
 use yard_common::ErrorCode::{self, *};
+use yard_common::spec::JobSpec;
 
 /// Job files with one mistake, each with the expected error code and field.
 const MISTAKES: &[(&str, ErrorCode, &str)] = &[
@@ -228,5 +229,25 @@ fn equivalent_forms_give_the_same_job() {
         for form in equivalent_forms {
             assert_eq!(parse_with_form(form), parse_with_form(equivalent_forms[0]), "{form}");
         }
+    }
+}
+
+#[test]
+fn only_stored_files_have_an_expiry_which_agents_get_in_the_launch_spec() {
+    let job = |fields: &str| JobSpec::from_yaml(&format!("command: x\n{fields}"));
+    let spec = job("outputs: {a: {keep: 7d}, b: {path: b, keep: 1h}}\ncheckpoint: {keep_for: 1d}");
+    let spec = spec.unwrap();
+    assert_eq!(JobSpec::from_json(&spec.to_json()).ok().as_ref(), Some(&spec));
+    assert!(
+        spec.to_json().contains(r#""outputs":{"a":{"keep":"7d"},"b":{"path":"b","keep":"1h"}}"#)
+    );
+    assert!(!spec.to_json_for_agents().contains("keep"), "an agent of 0.26.0 would reject it");
+    for invalid in [
+        "outputs: {a: {keep: 0s}}",
+        "outputs: {a: {path: /a, keep: 7d}}",
+        "outputs: {a: {under: /a, keep: 7d}}",
+        "checkpoint: {dir: /a, keep_for: 7d}",
+    ] {
+        assert!(job(invalid).is_err(), "{invalid}");
     }
 }

@@ -27,7 +27,7 @@ impl NodeAvailability<'_> {
     pub(crate) fn choose_gpus(&self, demand: &Demand<'_>, model: Option<&str>) -> Option<GpuGrant> {
         let (free_amounts, is_idle) = match self.free_override {
             Some(free) => (free.amounts, free.is_idle),
-            None => (self.node.free_amounts(), self.node.is_idle()),
+            None => (self.node.free_amounts(), self.node.is_vacant()),
         };
         if !demand.amounts_on(self.node).fits_in(&free_amounts) || demand.is_exclusive && !is_idle {
             return None;

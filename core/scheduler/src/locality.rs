@@ -207,7 +207,7 @@ impl Round<'_> {
     fn is_idle(&self, node_id: NodeId) -> bool {
         let entry = self.ledger.get(node_id);
         entry.map_or_else(
-            || self.view.nodes[node_id].is_idle(),
+            || self.view.nodes[node_id].is_vacant(),
             |entry| entry.free_resources.is_idle,
         )
     }

@@ -74,6 +74,7 @@ fn node_with_gpus(models: &[&str], used_parts: &[u16]) -> Node {
         used_device_parts: Shared::from(used_parts.to_vec()),
         allocations: OrderedMap::default(),
         leftover_assignments: OrderedMap::default(),
+        copy_wait_count: None,
         drain: None,
         is_cordoned: false,
         maintenance_until_ms: 0,

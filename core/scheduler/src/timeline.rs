@@ -126,14 +126,14 @@ pub(crate) fn releases_of(state: &State, node_id: NodeId) -> Vec<Release> {
         }
     };
     let mut releases = Vec::with_capacity(node.allocations.len());
-    for (allocation_id, ()) in node.allocations.iter() {
-        let assignments = state.allocations[*allocation_id]
+    for allocation_id in state.resource_holders_on(node_id) {
+        let assignments = state.allocations[allocation_id]
             .assignments
             .iter()
             .filter(|assignment| assignment.node == node_id);
         releases.extend(
             assignments
-                .map(|assignment| to_release(*allocation_id, assignment.amounts, assignment.gpus)),
+                .map(|assignment| to_release(allocation_id, assignment.amounts, assignment.gpus)),
         );
     }
     releases.extend(

@@ -23,7 +23,8 @@ impl VictimIndex {
     }
 
     pub(crate) fn insert(&mut self, state: &State, allocation_id: AllocationId) {
-        let Some(allocation) = state.allocations.get(allocation_id) else { return };
+        let allocation = state.allocations.get(allocation_id);
+        let Some(allocation) = allocation.filter(|it| it.holds_resources()) else { return };
         let job = &state.jobs[allocation.job];
         if allocation.stop_cause.is_some() {
             self.stopping_attempts.insert(allocation_id);

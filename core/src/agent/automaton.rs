@@ -107,7 +107,8 @@ impl AgentAutomaton {
             Input::Checkpoint(id, report) => self.on_checkpoint(id, &report, &mut effects),
             Input::CheckpointProgress(id) => self.on_checkpoint_progress(id, &mut effects),
             Input::Saving(id) => self.on_saving(id, &mut effects),
-            Input::WritesLost(id) => self.on_writes_lost(id, &mut effects),
+            Input::WritesLost(id) => self.report_save(id, ReportKind::WritesLost, &mut effects),
+            Input::AwaitsCopy(id) => self.report_save(id, ReportKind::AwaitsCopy, &mut effects),
             Input::Progress(id, progress) => self.on_progress(id, progress, &mut effects),
             Input::Stall { id, position, report: stall } => {
                 self.on_stall_report(id, position, stall, &mut effects);
@@ -332,10 +333,10 @@ impl AgentAutomaton {
         }
     }
 
-    fn on_writes_lost(&mut self, id: AssignmentId, effects: &mut Effects) {
+    fn report_save(&mut self, id: AssignmentId, kind: ReportKind, effects: &mut Effects) {
         let record = self.persistent.records.get(&id);
         if record.is_some_and(|record| record.state != AssignmentState::Reaped) {
-            self.queue_reports(id, [ReportKind::WritesLost], effects);
+            self.queue_reports(id, [kind], effects);
         }
     }
 

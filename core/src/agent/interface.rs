@@ -62,6 +62,9 @@ pub enum Input {
     Saving(AssignmentId),
     /// Some of the assignment's data could not be saved. This precedes [`ShimEvent::Reaped`].
     WritesLost(AssignmentId),
+    /// The assignment's data is saved, and its outputs have waited a while for a second copy. This
+    /// follows [`Input::Saving`], and precedes [`ShimEvent::Reaped`].
+    AwaitsCopy(AssignmentId),
     /// The assignment exceeds its disk limit, and must be killed.
     DiskLimitExceeded(AssignmentId),
     /// The ranks of an assignment have stalled or resumed.

@@ -13,11 +13,12 @@ use super::chain::{Chain, ChainLink};
 use super::desired::{AssignmentId, DesiredAssignment, DesiredPhase};
 use super::interface::ObservedExit;
 use super::report::{Exit, ReportKind};
+use crate::feature;
 use crate::stall::StallReport;
 use minicbor::{Decode, Encode};
 use yard_common::ExitCause;
 use yard_common::cause::LostReason;
-use yard_common::id::{Sequence, TaskRange};
+use yard_common::id::{FeatureLevel, Sequence, TaskRange};
 use yard_common::state::AssignmentState;
 
 /// The wait status of a process that `SIGKILL` has killed.
@@ -154,6 +155,19 @@ impl AssignmentRecord {
             AssignmentState::Preparing | AssignmentState::Ready | AssignmentState::Running => true,
             AssignmentState::Exited | AssignmentState::Gone | AssignmentState::Reaped => false,
         }
+    }
+
+    /// Whether the attempt may still succeed, so that its outputs must get their second copy before
+    /// the assignment is reported as reaped. `level` is the feature level when it was placed.
+    #[must_use]
+    pub fn needs_copy(&self, level: FeatureLevel) -> bool {
+        let DesiredPhase::Stop { cause, .. } = self.assignment.phase else {
+            return self.is_desired;
+        };
+        // Only the leader knows the outcome of a stopping gang. Below this level it ends no wait.
+        let may_succeed = cause.is_success() || level >= feature::VERIFIED_RESULTS;
+        // This cause marks the leftover of an attempt that has ended.
+        self.is_desired && may_succeed && cause != ExitCause::StoppedWithGang
     }
 
     /// Whether the assignment has a shim that may need to be killed: the chain is unfinished, a

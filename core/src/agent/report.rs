@@ -70,6 +70,11 @@ pub enum ReportKind {
     /// Some data that the ranks wrote could not be saved. This precedes `Reaped`.
     #[n(10)]
     WritesLost,
+    /// No process remains and all data is saved, but the outputs have no second copy yet. `Reaped`
+    /// follows once they have, or after `WritesLost` if they never can. If the attempt cannot
+    /// succeed, the leader drops the assignment from the desired set, which ends the wait.
+    #[n(11)]
+    AwaitsCopy,
 }
 
 impl Report {
@@ -77,7 +82,8 @@ impl Report {
     #[must_use]
     pub fn downgraded_to(mut self, level: FeatureLevel) -> Report {
         // Reports are numbered, so none can be omitted. This one has no effect after an exit.
-        if level < feature::VERIFIED_RESULTS && self.kind == ReportKind::WritesLost {
+        let is_new = matches!(self.kind, ReportKind::WritesLost | ReportKind::AwaitsCopy);
+        if level < feature::VERIFIED_RESULTS && is_new {
             self.kind = ReportKind::Active;
         }
         self
@@ -103,7 +109,7 @@ impl Report {
             | ReportKind::Active => feature::replay::INITIAL,
             ReportKind::Checkpoint(_) | ReportKind::CheckpointProgress => feature::replay::RECOVERY,
             ReportKind::Progress(_) => feature::replay::SEARCH,
-            ReportKind::WritesLost => feature::VERIFIED_RESULTS,
+            ReportKind::WritesLost | ReportKind::AwaitsCopy => feature::VERIFIED_RESULTS,
         }
     }
 
@@ -119,6 +125,7 @@ impl Report {
             | ReportKind::Checkpoint(_)
             | ReportKind::Progress(_)
             | ReportKind::WritesLost
+            | ReportKind::AwaitsCopy
             | ReportKind::CheckpointProgress => 1,
             ReportKind::Started(chain) | ReportKind::Recalled(chain) => chain.0.len(),
             ReportKind::Exited(exits) => exits.len(),

@@ -104,6 +104,9 @@ impl State {
                 self.bump_gang_generations(context, id);
             }
             self.begin_stop(context, id, cause);
+            if !self.allocations[id].holds_resources() {
+                self.end_allocation_if_over(context, id);
+            }
         } else if cause != ExitCause::Requeued {
             self.recall_tasks(context, id, RecallScope::BehindCurrent);
         }
@@ -114,6 +117,10 @@ impl State {
     /// again.
     pub(super) fn begin_stop(&mut self, context: &mut Context, id: AllocationId, cause: ExitCause) {
         let allocation = &mut self.allocations[id];
+        // Neither a limit nor a need for its resources is a reason to stop a wait for copies.
+        if !allocation.holds_resources() && matches!(cause.fault(), Fault::User | Fault::Reclaim) {
+            return;
+        }
         if allocation.state == AttemptState::Stopping {
             if cause == ExitCause::Cancelled && allocation.stop_cause.replace(cause) != Some(cause)
             {
@@ -242,6 +249,11 @@ impl State {
         let allocation = self.allocations.get(allocation_id);
         let runtime_ms =
             allocation.map_or(0, |allocation| allocation.current_task_runtime_ms(context.now_ms));
+        // Another attempt would repeat all the work, and write the same output.
+        let has_failed_copy = allocation.is_some_and(|it| it.copy_failure_marker.is_some());
+        if cause == ExitCause::WritesLost && has_failed_copy {
+            return RetryVerdict::Finish(TaskOutcome::Failed);
+        }
         let compiled = &self.jobs[task.job].compiled;
         let mut counts = reset_infra_after_long_run(
             self.feature_level,
@@ -411,7 +423,9 @@ impl State {
         assignment: &Assignment,
     ) {
         let Some(node) = self.nodes.get_mut(assignment.node) else { return };
-        node.allocations.remove(&id);
+        if node.allocations.remove(&id).is_some() && !allocation.holds_resources() {
+            node.copy_wait_count = node.copy_wait_count.filter(|n| *n > 1).map(|n| n - 1);
+        }
         let assignment_id = Allocation::assignment_id(id, assignment);
         // Only a reaped assignment is freed. `mutant!` is always false, unless the simulator has
         // enabled that deliberate bug.
@@ -448,12 +462,15 @@ impl State {
     }
 
     /// Records the usage of some of an allocation's assignments, from their placement until now.
-    fn record_usage(
+    pub(super) fn record_usage(
         &mut self,
         context: &Context,
         allocation: &Allocation,
         assignments: &[Assignment],
     ) {
+        if !allocation.holds_resources() {
+            return;
+        }
         let job = &self.jobs[allocation.job];
         let is_infra_fault = allocation.final_cause(self.feature_level).fault() == Fault::Infra;
         // Sum the amounts and the GPU parts (ten-thousandths of a GPU) per GPU model. All GPUs of a
@@ -497,7 +514,7 @@ impl State {
         node: NodeId,
         is_affected: impl Fn(&State, &Allocation) -> bool,
     ) {
-        for id in self.allocations_on(node) {
+        for id in self.all_allocations_on(node) {
             if is_affected(self, &self.allocations[id]) {
                 self.end_lost_assignments(context, id, node, AssignmentState::Gone);
             }
@@ -508,7 +525,7 @@ impl State {
     /// resources: none of its earlier processes can still be running.
     pub(super) fn end_work_of_dead_node(&mut self, context: &mut Context, id: NodeId) {
         self.release_spares_on(context, id);
-        for allocation_id in self.allocations_on(id) {
+        for allocation_id in self.all_allocations_on(id) {
             self.end_lost_assignments(context, allocation_id, id, AssignmentState::Reaped);
         }
         let node = &mut self.nodes[id];
@@ -527,8 +544,13 @@ impl State {
         }
     }
 
-    /// The allocations with an assignment on a node.
+    /// The allocations with an assignment that holds resources on a node.
     pub(super) fn allocations_on(&self, node: NodeId) -> Vec<AllocationId> {
+        self.resource_holders_on(node).collect()
+    }
+
+    /// Like [`State::allocations_on`], but with those that only wait for copies of their outputs.
+    fn all_allocations_on(&self, node: NodeId) -> Vec<AllocationId> {
         self.nodes[node].allocations.iter().map(|(id, ())| *id).collect()
     }
 
@@ -608,6 +630,7 @@ impl State {
     /// [`Allocation::ends_when_reaped`], an exited assignment must also be reaped.
     pub(super) fn end_allocation_if_over(&mut self, context: &mut Context, id: AllocationId) {
         self.mark_checkpoints_for_update(context, id);
+        self.review_copy_wait(context, id);
         let allocation = &self.allocations[id];
         if allocation.is_over() && !allocation.may_have_lost_writer(context.now_ms) {
             self.end_allocation(context, id);

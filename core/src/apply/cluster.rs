@@ -250,6 +250,9 @@ impl State {
         if old_level < feature::replay::GUARANTEES && feature::replay::GUARANTEES <= *level {
             self.pause_waiting_time_of_blocked_jobs();
         }
+        if old_level < feature::VERIFIED_RESULTS && feature::VERIFIED_RESULTS <= *level {
+            self.index_finished_jobs();
+        }
         let pool_ids: Vec<PoolId> = self.pools.iter().map(|(id, _)| id).collect();
         for pool in pool_ids {
             self.recompute_pool_node_sizes(pool);

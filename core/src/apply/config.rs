@@ -59,6 +59,12 @@ impl State {
             ConfigCommand::SetPoolSetup(id, setup) => {
                 self.set_pool_setup(context, *id, setup.as_ref())
             }
+            ConfigCommand::AddData { workspace, name, tree } => {
+                self.add_data(context, *workspace, name, tree)
+            }
+            ConfigCommand::RemoveData { workspace, name, number } => {
+                self.remove_data(context, *workspace, name, *number)
+            }
         }
     }
 
@@ -92,6 +98,10 @@ impl State {
         if job_count + non_job_object_count > 0 {
             let problem = detail::workspace_not_empty(job_count, non_job_object_count);
             return Err(Rejection::InUse(object, problem));
+        }
+        if let Some((key, _)) = self.data.in_workspace(id).next() {
+            let problem = format!("it has the data {}; remove that with `yard data rm`", key.name);
+            return Err(Rejection::InUse(object, problem.into()));
         }
         self.check_no_reservations(object)?;
         self.workspaces.remove(id, &name);

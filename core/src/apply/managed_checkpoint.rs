@@ -14,7 +14,7 @@ use crate::event::Event;
 use crate::limits::{JOB_CHECKPOINTED_TASKS_MAX, SNAPSHOT_LOAD_MS_MAX};
 use crate::mutant;
 use crate::resume::needs_diagnosis;
-use crate::state::{Checkpoint, State};
+use crate::state::{Checkpoint, State, Timer};
 use std::collections::BTreeSet;
 use yard_common::ExitCause;
 use yard_common::id::{AllocationId, JobId, NodeId, TaskId, TaskRange};
@@ -327,6 +327,12 @@ impl State {
         let old_record = self.checkpoints.tasks.remove(&task).unwrap_or_default();
         let no_record = TaskCheckpoints::default();
         let new_record = record.as_ref().unwrap_or(&no_record);
+        if let Some(at_ms) = old_record.next_replica_due_at_ms() {
+            self.timers.cancel(at_ms, Timer::LateReplica(task));
+        }
+        if let Some(at_ms) = new_record.next_replica_due_at_ms() {
+            self.timers.set(at_ms, Timer::LateReplica(task));
+        }
         let old_nodes = old_record.nodes();
         let new_nodes = new_record.nodes();
         for node in old_nodes.difference(&new_nodes) {
@@ -350,6 +356,7 @@ impl State {
         if let Some(record) = record {
             self.checkpoints.tasks.insert(task, record);
         }
+        self.index_finished_job(task.job);
     }
 
     /// Raises the generation of the desired set of each of `nodes`, so that the leader sends their

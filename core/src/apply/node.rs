@@ -166,6 +166,7 @@ impl State {
             used_device_parts,
             allocations: OrderedMap::default(),
             leftover_assignments: OrderedMap::default(),
+            copy_wait_count: None,
             drain: None,
             is_cordoned: false,
             maintenance_until_ms: 0,

@@ -190,6 +190,8 @@ impl State {
             charge: validated_placement.charge.stored(),
             has_lost_writes: None,
             frozen_by_ms: None,
+            copy_wait: None,
+            copy_failure_marker: None,
         });
         self.init_spares(context, id, &validated_placement.spares);
         self.schedule_stop_for_reservations(id);

@@ -65,7 +65,7 @@ impl State {
             allocation.assignment_index(node, report.assignment.group_index)
         });
         let Some(assignment_index) = assignment_index else {
-            if report.kind == ReportKind::Reaped {
+            if matches!(report.kind, ReportKind::Reaped | ReportKind::AwaitsCopy) {
                 self.reap_leftover(context, node, report);
             } else if let ReportKind::Checkpoint(checkpoint) = &report.kind {
                 // This call does nothing in production. It exists only for a mutant.
@@ -94,7 +94,14 @@ impl State {
             }
             ReportKind::Progress(progress) => self.on_progress_report(context, id, progress),
             ReportKind::CheckpointProgress => self.on_checkpoint_progress(context, id),
-            ReportKind::WritesLost => self.allocations[id].has_lost_writes = Some(true),
+            ReportKind::WritesLost => {
+                let allocation = &mut self.allocations[id];
+                allocation.has_lost_writes = Some(true);
+                // A node that awaits a copy has saved everything else.
+                let marker = allocation.assignments[assignment_index].copy_wait_marker;
+                allocation.copy_failure_marker = allocation.copy_failure_marker.or(marker);
+            }
+            ReportKind::AwaitsCopy => self.on_awaits_copy(context, id, assignment_index),
         }
     }
 

@@ -366,6 +366,16 @@ impl State {
             self.check_shape(shape)?;
         }
         self.check_dependencies(id, submission.workspace, &compiled)?;
+        let pins = compiled.pinned_data.as_deref().unwrap_or_default();
+        check_range("inputs", pins.len(), 0, limits::SPEC_ENTRIES_MAX)?;
+        for pin in pins {
+            let version = self.data.get(submission.workspace, &pin.name, Some(pin.number));
+            version.ok_or(Rejection::NotFound(Object::Data))?;
+        }
+        self.check_kept_job_limits(owner, &compiled)?;
+        if let Some(retention) = &mut compiled.retention {
+            retention.default_ms = queue.settings.rules().keep_default_ms;
+        }
         if let Some(retry) = &compiled.retry_of {
             check_range("retry_of", retry.tasks.len(), 0, limits::SPEC_ENTRIES_MAX)?;
             let earlier = self.jobs.get(retry.job).filter(|job| {

@@ -262,8 +262,7 @@ impl State {
             self.timers.cancel(earliest_start_at_ms, Timer::NotBefore(id));
         }
         self.quota_table.subtract(&quota_subjects, &quota_usage);
-        self.finished_jobs.insert((now_ms, id), ());
-        self.update_job_evictability(id);
+        self.index_finished_job(id);
         for dependency in dependencies {
             self.dependents.remove(&(dependency, id));
             self.update_job_evictability(dependency);

@@ -50,6 +50,8 @@ impl State {
                 }
                 Timer::ReservationReview => self.review_reservations(context),
                 Timer::SpendingReview => self.review_spending(context),
+                Timer::LateReplica(task) => context.checkpoint_tasks.push(task),
+                Timer::Expiry(job) => self.on_expiry_timer(context, job),
                 Timer::MissingPaths => self.expire_missing_paths(context),
                 Timer::RanksFrozen(allocation) => self.on_ranks_frozen(context, allocation),
                 Timer::Checkpoint(allocation) => self.on_checkpoint_timer(context, allocation),
@@ -83,6 +85,8 @@ impl State {
             | Timer::Maintenance(_)
             | Timer::Token(_)
             | Timer::Dependency(_)
+            | Timer::Expiry(_)
+            | Timer::LateReplica(_)
             | Timer::TolerantIsolationLimit(_)
             | Timer::HealthCheck(_)
             | Timer::Stall(_)

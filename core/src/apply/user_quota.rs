@@ -21,10 +21,13 @@ impl State {
     pub(super) fn begin_user_quotas(&mut self) {
         // Index the remembered request ids by the user who sent them.
         self.dedup.enable_actor_index();
-        let finished_jobs: Vec<JobId> =
-            self.finished_jobs.iter().map(|((_, id), ())| *id).collect();
-        for id in finished_jobs {
-            self.update_job_evictability(id);
+        self.index_finished_jobs();
+    }
+
+    /// Indexes the finished jobs again, after the feature level has changed the rules.
+    pub(super) fn index_finished_jobs(&mut self) {
+        for ((_, id), ()) in self.finished_jobs.clone().iter() {
+            self.index_finished_job(*id);
         }
     }
 
@@ -66,6 +69,7 @@ impl State {
     ) -> Result<(), Rejection> {
         let quota_subjects =
             QuotaSubjects { queue: submission.queue, workspace: submission.workspace, owner };
+        self.check_kept_job_limits(owner, &submission.compiled)?;
         let job_bytes = self.quota_bytes_of(submission).unwrap_or(0);
         self.check_quota(
             None,
@@ -138,13 +142,13 @@ impl State {
     }
 
     /// Whether an unfinished job depends on this one.
-    fn has_dependents(&self, id: JobId) -> bool {
+    pub(super) fn has_dependents(&self, id: JobId) -> bool {
         self.dependents.range((id, JobId(0))..=(id, JobId(u64::MAX))).next().is_some()
     }
 
     /// Updates `evictable_jobs`, the candidates for eviction when finished jobs use too many bytes.
-    /// A finished job is a candidate unless an unfinished job depends on it. Does nothing for an
-    /// unfinished job, or below the feature level `USER_QUOTAS`, which introduced this limit.
+    /// A finished job is a candidate unless it is kept, or an unfinished job depends on it. Does
+    /// nothing for an unfinished job, or below the feature level `USER_QUOTAS`.
     pub(super) fn update_job_evictability(&mut self, id: JobId) {
         let Some(job) =
             self.jobs.get(id).filter(|_| self.feature_level >= feature::replay::USER_QUOTAS)
@@ -154,7 +158,7 @@ impl State {
         let owner = job.owner;
         let retention_weight = job.retention_weight();
         let Some(finished_at) = job.finished_at else { return };
-        if self.has_dependents(id) {
+        if self.has_dependents(id) || !self.finished_jobs.contains(&(finished_at.cluster_ms, id)) {
             self.evictable_jobs.remove(owner, finished_at.cluster_ms, id);
         } else {
             self.evictable_jobs.insert(owner, finished_at.cluster_ms, id, retention_weight);
@@ -230,6 +234,7 @@ impl State {
         self.finished_jobs.remove(&(finished_at_ms, id));
         let Some(job) = self.jobs.remove(id) else { return };
         self.evictable_jobs.remove(job.owner, finished_at_ms, id);
+        self.forget_kept_job(id, &job, finished_at_ms);
         self.dedup.remove_job_request(crate::command::Actor::User(job.owner), job.request_id);
         self.workspaces[job.workspace].job_count -= 1;
         self.queues[job.queue].job_count -= 1;

@@ -26,7 +26,8 @@ impl State {
         let id = command.allocation;
         let is_running = job.tasks.get(command.task).is_some_and(|status| {
             status.attempt == command.attempt && status.phase == TaskPhase::Running(id)
-        }) && self.is_current_task(id, command);
+        }) && self.is_current_task(id, command)
+            && self.allocations[id].holds_resources();
         let task = TaskId { job: command.job, index: command.task };
         match &command.conclusion {
             Conclusion::Diagnosed(diagnosis) => {
@@ -64,7 +65,7 @@ impl State {
     /// Hangs and stalls share the event `StallChanged`. It is emitted when a healthy attempt begins
     /// to hang, when the attempt is healthy again, and when the culprit is first known. Healthy
     /// here means neither hung nor stalled.
-    fn set_hang(&mut self, context: &mut Context, id: AllocationId, hang: Option<Hang>) {
+    pub(super) fn set_hang(&mut self, context: &mut Context, id: AllocationId, hang: Option<Hang>) {
         let allocation = &mut self.allocations[id];
         let was_hung_or_stalled = allocation.hung_or_stalled_since_ms().is_some();
         let had_culprit = allocation.culprit().is_some();

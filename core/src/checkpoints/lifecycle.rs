@@ -140,8 +140,9 @@ impl TaskCheckpoints {
     /// Whether the newest checkpoint is being captured, or getting its second copy.
     pub(super) fn is_copy_in_progress(&self, state: &State) -> bool {
         self.checkpoints.first().is_some_and(|newest| {
-            !newest.is_complete
-                || !newest.is_safe && !newest.has_failed_upload && newest.is_available(state)
+            let is_stuck =
+                newest.has_failed_upload && !newest.parts.iter().any(Part::has_late_replica);
+            !newest.is_complete || !newest.is_safe && !is_stuck && newest.is_available(state)
         })
     }
 
@@ -279,6 +280,8 @@ impl TaskCheckpoints {
             replica_target: None,
             skips_replica: false,
             durable: None,
+            replica_due_at_ms: None,
+            late_replica_count: None,
         };
         let parts: Vec<Part> = allocation.assignments.iter().map(new_part).collect();
         if parts.iter().all(|part| part.archive.is_some()) {
@@ -307,8 +310,12 @@ impl TaskCheckpoints {
 
     /// Gives each part that lacks a second copy a node for its replica.
     fn choose_replica_targets(&mut self, state: &State, task: TaskId) {
+        for checkpoint in &mut self.checkpoints {
+            replica::handle_late_replicas(state, checkpoint, &mut self.slow_nodes);
+        }
         let mut parts = self.checkpoints.iter().flat_map(|checkpoint| &checkpoint.parts);
         let context = replica::TaskContext {
+            slow_nodes: self.slow_nodes.as_deref().unwrap_or_default(),
             allocation: self.attempt.as_ref().map(|attempt| &state.allocations[attempt.allocation]),
             is_chunked: state
                 .jobs
@@ -318,6 +325,7 @@ impl TaskCheckpoints {
         };
         for checkpoint in &mut self.checkpoints {
             replica::choose_targets(state, &context, checkpoint);
+            replica::set_deadlines(state, checkpoint);
         }
     }
 

@@ -107,6 +107,9 @@ pub struct TaskCheckpoints {
     /// The most advanced checkpoint that an attempt was given and did not load.
     #[n(8)]
     pub start_over: Option<StartOver>,
+    /// The nodes that were too slow to fetch a replica, oldest first. Later replicas avoid them.
+    #[n(9)]
+    pub slow_nodes: Option<Vec<NodeId>>,
 }
 
 /// What the catalog knows about a task's current attempt.
@@ -242,6 +245,13 @@ pub struct Part {
     /// Where the durable copy is, if it exists.
     #[n(5)]
     pub durable: Option<DurableStorage>,
+    /// When the replica that is being fetched counts as late, in cluster time.
+    #[n(6)]
+    pub replica_due_at_ms: Option<u64>,
+    /// How many replicas have been late; `None` instead of 0. After the first, the origin uploads
+    /// the part without waiting for a replica.
+    #[n(7)]
+    pub late_replica_count: Option<u8>,
 }
 
 /// Describes the archive of a part.
@@ -370,6 +380,12 @@ impl TaskCheckpoints {
         self.checkpoints.iter().find(|checkpoint| checkpoint.is_safe && checkpoint.is_resumable())
     }
 
+    /// When the next replica counts as late, in cluster time.
+    pub(crate) fn next_replica_due_at_ms(&self) -> Option<u64> {
+        let parts = self.checkpoints.iter().flat_map(|checkpoint| &checkpoint.parts);
+        parts.filter_map(|part| part.replica_due_at_ms).min()
+    }
+
     /// The nodes that run the task, hold one of its parts, or are fetching one.
     #[must_use]
     pub fn nodes(&self) -> BTreeSet<NodeId> {
@@ -434,6 +450,11 @@ impl Part {
             node.is_some_and(|node| matches!(node.state, NodeState::Up | NodeState::Suspect))
         };
         self.holders.iter().copied().filter(is_reachable)
+    }
+
+    /// Whether a node is fetching a replica, although that or an earlier one is late.
+    fn has_late_replica(&self) -> bool {
+        self.late_replica_count.is_some() && self.replica_target.is_some()
     }
 
     /// The nodes that hold the part, or are fetching it.

@@ -3,6 +3,9 @@
 //! A replica stays in the pool of the node that wrote the part, since a firewall may separate
 //! pools. The cost of a choice does not depend on the size of the cluster: only a sample of the
 //! nodes is considered.
+//!
+//! A late replica races with an upload from the origin, since either copy makes the part safe. It
+//! is not simply moved: the slow link may be the origin's, and each move starts from the beginning.
 
 use super::{ManagedCheckpoint, Part};
 use crate::command::capability;
@@ -20,6 +23,14 @@ const NODES_PER_SAMPLE_POINT: usize = 4;
 
 /// A node holds the replicas of two checkpoints while the newer one is copied.
 const REPLICAS_PER_DISK_MIN: u64 = 2;
+/// A replica is late after this time, plus the time for its size at [`REPLICA_BYTES_PER_MS_MIN`].
+const REPLICA_DELAY_MS_MAX: u64 = 5_000;
+/// 50 MB/s, which is less than half of what 1 Gbit/s carries.
+const REPLICA_BYTES_PER_MS_MIN: u64 = 50_000;
+/// How often a late replica moves to another node while the upload fails.
+const REPLICA_MOVES_MAX: u8 = 2;
+/// The slow nodes that a task remembers.
+const SLOW_NODES_MAX: usize = 8;
 
 /// What the choice needs to know about the task.
 pub(super) struct TaskContext<'a> {
@@ -29,6 +40,51 @@ pub(super) struct TaskContext<'a> {
     pub(super) is_chunked: bool,
     /// Whether one of its checkpoints is in the bucket, which survives the loss of a zone.
     pub(super) uses_bucket: bool,
+    /// The nodes that were too slow for its earlier replicas.
+    pub(super) slow_nodes: &'a [NodeId],
+}
+
+/// Notes the replicas that have become late. Gives up such a replica, and adds its node to
+/// `slow_nodes`, once the upload has overtaken it or has failed.
+pub(super) fn handle_late_replicas(
+    state: &State,
+    checkpoint: &mut ManagedCheckpoint,
+    slow_nodes: &mut Option<Vec<NodeId>>,
+) {
+    for part in &mut checkpoint.parts {
+        let Some(target) = part.replica_target else { continue };
+        if part.replica_due_at_ms.take_if(|at_ms| *at_ms <= state.now_ms()).is_some() {
+            *part.late_replica_count.get_or_insert(0) += 1;
+        }
+        let Some(late_count) = part.late_replica_count else { continue };
+        let may_move = part.replica_due_at_ms.is_none() && late_count <= REPLICA_MOVES_MAX;
+        if part.durable.is_some() || checkpoint.has_failed_upload && may_move {
+            part.replica_target = None;
+            part.replica_due_at_ms = Some(due_at_ms(state, part));
+            let slow_nodes = slow_nodes.get_or_insert_default();
+            slow_nodes.retain(|node| *node != target);
+            slow_nodes.push(target);
+            slow_nodes.drain(..slow_nodes.len().saturating_sub(SLOW_NODES_MAX));
+        }
+    }
+}
+
+/// Gives a deadline to the first replica of each part, and removes those of finished replicas.
+pub(super) fn set_deadlines(state: &State, checkpoint: &mut ManagedCheckpoint) {
+    let has_deadlines = checkpoint.is_complete && state.feature_level >= feature::VERIFIED_RESULTS;
+    for part in &mut checkpoint.parts {
+        if part.replica_target.is_none() {
+            part.replica_due_at_ms = None;
+        } else if has_deadlines && part.late_replica_count.is_none() {
+            part.replica_due_at_ms = part.replica_due_at_ms.or(Some(due_at_ms(state, part)));
+        }
+    }
+}
+
+/// When a replica that starts now counts as late, in cluster time.
+fn due_at_ms(state: &State, part: &Part) -> u64 {
+    let part_bytes = part.archive.as_ref().map_or(0, super::Archive::total_bytes);
+    state.now_ms().saturating_add(REPLICA_DELAY_MS_MAX + part_bytes / REPLICA_BYTES_PER_MS_MIN)
 }
 
 /// Sets or clears the `replica_target` of each part of a checkpoint.
@@ -88,9 +144,9 @@ fn can_hold(state: &State, id: NodeId) -> bool {
 }
 
 /// Chooses the node with the fewest replicas of the checkpoint, among those whose disks are large
-/// enough. Then prefers another zone, unless the task uses the bucket, since traffic between zones
-/// is charged; and then another rack. Among equals, a spare is best, since it may need the part
-/// anyway; then a node of the gang, so that no other job is disturbed.
+/// enough and that were not slow. Then prefers another zone, unless the task uses the bucket, since
+/// traffic between zones is charged; and then another rack. Among equals, a spare is best, since it
+/// may need the part anyway; then a node of the gang, so that no other job is disturbed.
 ///
 /// `position` is the part's index in its checkpoint. Returns `None` if no node can fetch the part.
 fn choose_target(
@@ -130,13 +186,15 @@ fn choose_target(
             let is_same_zone = zone_of(state, candidate) == zone_of(state, source);
             let is_same_rack = label_of(candidate, "rack") == label_of(source, "rack");
             if state.feature_level < feature::replay::LARGE_CHECKPOINTS {
-                return (false, 0, is_same_zone, is_same_rack);
+                return (false, false, 0, is_same_zone, is_same_rack);
             }
             let part_bytes = part.archive.as_ref().map_or(0, super::Archive::total_bytes);
             let is_too_small =
                 candidate.inventory.amounts.disk_bytes / REPLICAS_PER_DISK_MIN < part_bytes;
             let replica_count = replica_counts.get(id).copied().unwrap_or(0);
-            (is_too_small, replica_count, is_same_zone != context.uses_bucket, is_same_rack)
+            let is_slow = context.slow_nodes.contains(id);
+            let is_in_worse_zone = is_same_zone != context.uses_bucket;
+            (is_too_small, is_slow, replica_count, is_in_worse_zone, is_same_rack)
         })
 }
 

@@ -348,6 +348,8 @@ fn part_without_copies(origin: NodeId, archive: Archive) -> Part {
         holders: Vec::new(),
         replica_target: None,
         skips_replica: false,
+        replica_due_at_ms: None,
+        late_replica_count: None,
         durable: None,
     }
 }

@@ -385,11 +385,14 @@ impl State {
             return None;
         }
         // The last holder, normally the replica's node, uploads the part. So the upload does not
-        // load the origin's network, and continues if the origin is lost.
-        let is_uploader = part.reachable_holders(self).last() == Some(node);
+        // load the origin's network, and continues if the origin is lost. But a node with a
+        // late replica may be slow to upload it too.
+        let is_late = part.late_replica_count.is_some();
+        let mut holders = part.reachable_holders(self);
+        let is_uploader = Some(node) == if is_late { holders.next() } else { holders.last() };
         let lacks_durable_copy = checkpoint.is_complete && part.durable.is_none();
         let is_upload_due = record.uploading_number == Some(checkpoint.number)
-            || !checkpoint.is_safe && part.skips_replica;
+            || !checkpoint.is_safe && (part.skips_replica || is_late);
         let duty = if part.replica_target == Some(node) {
             ArchiveDuty::Replicate
         } else if lacks_durable_copy && is_upload_due && is_uploader {

@@ -4,11 +4,12 @@ use super::PoolSetupScript;
 use crate::job::IsolationClass;
 use crate::provision::CapacityOrder;
 use crate::sharing::{QueuePolicy, QueueRules};
+use crate::state::DataTree;
 use minicbor::{Decode, Encode};
 use yard_common::Amounts;
 use yard_common::id::{PoolId, PrincipalId, QueueId, VolumeId, WorkspaceId};
 
-/// A change to a workspace, pool, queue, quota, cluster setting or volume.
+/// A change to a workspace, pool, queue, quota, cluster setting, volume or named data.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum ConfigCommand {
     /// Creates a workspace with this name.
@@ -64,6 +65,34 @@ pub enum ConfigCommand {
     /// Sets the script that a pool's nodes run before they accept jobs; `None` removes it.
     #[n(13)]
     SetPoolSetup(#[n(0)] PoolId, #[n(1)] Option<PoolSetupScript>),
+    /// Adds a version of named data, unless the newest version has the same owner and files. The
+    /// reply is the version's number. Only an operator of the workspace may name another owner.
+    #[n(14)]
+    AddData {
+        /// The workspace.
+        #[n(0)]
+        workspace: WorkspaceId,
+        /// The name within the workspace.
+        #[n(1)]
+        name: String,
+        /// The files, which the coordinators have stored.
+        #[n(2)]
+        tree: DataTree,
+    },
+    /// Removes versions of named data that no unfinished job reads. The actor must own them all, or
+    /// be an operator of the workspace.
+    #[n(15)]
+    RemoveData {
+        /// The workspace.
+        #[n(0)]
+        workspace: WorkspaceId,
+        /// The name within the workspace.
+        #[n(1)]
+        name: String,
+        /// The version; `None` for all.
+        #[n(2)]
+        number: Option<u32>,
+    },
 }
 
 /// The settings of a pool, both in the state and in a command that replaces them. Older clients do

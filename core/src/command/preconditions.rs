@@ -319,6 +319,10 @@ impl RequiredActor {
 }
 
 fn config_preconditions(command: &ConfigCommand) -> Preconditions {
+    let by_user_of = |workspace| {
+        Preconditions::issued_by(RequiredActor::WorkspaceRole(Role::User, workspace))
+            .with_required_level(feature::VERIFIED_RESULTS)
+    };
     match command {
         ConfigCommand::AddWorkspace(_) => BY_ADMIN.marked_as_new_work(),
         ConfigCommand::RemoveWorkspace(_) | ConfigCommand::SetClusterSetting(..) => BY_ADMIN,
@@ -343,6 +347,8 @@ fn config_preconditions(command: &ConfigCommand) -> Preconditions {
         ConfigCommand::SetQueue(_, config) => {
             BY_OPERATOR.with_required_level(required_level_of_queue(config))
         }
+        ConfigCommand::AddData { workspace, .. } => by_user_of(*workspace).marked_as_new_work(),
+        ConfigCommand::RemoveData { workspace, .. } => by_user_of(*workspace),
         ConfigCommand::SetQuota(_, Some(quota)) if quota.job_bytes.is_some() => {
             BY_OPERATOR.with_required_level(feature::replay::USER_QUOTAS)
         }
@@ -355,7 +361,9 @@ fn config_preconditions(command: &ConfigCommand) -> Preconditions {
 
 /// The feature level that introduced the newest field that a queue's configuration sets.
 fn required_level_of_queue(config: &QueueConfig) -> FeatureLevel {
-    if config.rules.is_some() {
+    if config.rules().keep_default_ms.is_some() {
+        feature::VERIFIED_RESULTS
+    } else if config.rules.is_some() {
         feature::replay::GUARANTEES
     } else if config.policy().auto_resumes() {
         feature::replay::AUTO_RESUME
@@ -518,6 +526,8 @@ fn required_level_of_job(compiled: &CompiledJob) -> FeatureLevel {
         || compiled.failed_items_max.is_some()
         || compiled.retry_of.is_some()
         || compiled.shared_storage_marker.is_some()
+        || compiled.pinned_data.is_some()
+        || compiled.retention.is_some()
     {
         return feature::VERIFIED_RESULTS;
     }
@@ -533,6 +543,7 @@ impl CompiledJob {
             self.stop_at_failure_marker = None;
             self.failed_items_max = None;
             self.shared_storage_marker = None;
+            self.retention = None;
         }
         self
     }

@@ -72,6 +72,9 @@ pub enum Reply {
         #[n(1)]
         lifetime_ms: u64,
     },
+    /// The number of a version of named data.
+    #[n(12)]
+    DataVersion(#[n(0)] u32),
 }
 
 /// An object that a reply, a rejection or an event refers to.
@@ -123,6 +126,9 @@ pub enum Object {
     /// A service.
     #[n(14)]
     Service(#[n(0)] PrincipalId),
+    /// Named data.
+    #[n(15)]
+    Data,
 }
 
 /// This text must not change: it appears in the metadata of errors, and in the stable keys of
@@ -145,6 +151,7 @@ impl fmt::Display for Object {
             Object::Member(id) => write!(f, "member {id}"),
             Object::Machine(id) => write!(f, "machine {id}"),
             Object::Service(id) => write!(f, "service {id}"),
+            Object::Data => write!(f, "the named data"),
         }
     }
 }

@@ -158,6 +158,7 @@ impl State {
             | Object::Allocation(_)
             | Object::Experiment(_)
             | Object::ConfigEntry
+            | Object::Data
             | Object::Machine(_)
             | Object::Service(_)
             | Object::Member(_) => return object.to_string(),

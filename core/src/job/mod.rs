@@ -7,12 +7,14 @@
 
 mod auto;
 mod owner_secrets;
+mod retention;
 mod scheduling;
 mod sizing;
 
 pub use crate::agent::Isolation as IsolationClass;
 pub use auto::{NodeSize, SmallestNode};
 pub use owner_secrets::{OwnerSecrets, SubmittedSecret};
+pub use retention::Retention;
 pub use sizing::GangSizing;
 
 use crate::command::capability;
@@ -142,6 +144,13 @@ pub struct CompiledJob {
     /// `Some(false)`.
     #[n(33)]
     pub shared_storage_marker: Option<bool>,
+    /// The versions of named data that the job reads; `None` if there are none.
+    #[n(34)]
+    pub pinned_data: Option<Box<[crate::state::DataKey]>>,
+    /// When the job's stored files expire. `None` if it saves no results, or was submitted below
+    /// the feature level `VERIFIED_RESULTS`.
+    #[n(35)]
+    pub retention: Option<Box<Retention>>,
 }
 
 /// A finished array of which a new job repeats some tasks, and inherits the others.

@@ -59,13 +59,14 @@ fn host_rules(spec: &JobSpec) -> [(bool, &'static str); 10] {
 /// The names that select a behavior of the job, each with whether the job has it. Every agent
 /// reports them. They are how a [`crate::job::CompiledJob`] stores these facts, which apply and the
 /// leaders of 0.26.0 read. A new fact gets a field there instead.
-fn behavior_rules(spec: &JobSpec, volumes: &[MountSpec]) -> [(bool, &'static str); 10] {
+fn behavior_rules(spec: &JobSpec, volumes: &[MountSpec]) -> [(bool, &'static str); 11] {
     let has_checkpoint = |test: fn(&Checkpoint) -> bool| spec.checkpoint.as_ref().is_some_and(test);
     let is_managed = has_checkpoint(Checkpoint::is_managed);
     // The agent must flush pending writes to a server after the last rank exits.
     let writes_to_server = volumes.iter().any(|volume| !volume.read_only && volume.is_remote());
     [
         (writes_to_server || !spec.outputs.0.is_empty() || is_managed, capability::SAVE),
+        (spec.inputs.values().any(|input| input.data.is_some()), capability::NAMED_DATA),
         (spec.launch == Launch::Steps, capability::STEPS),
         (spec.metrics.is_some() || spec.tracker.is_some(), capability::METRICS),
         (spec.checkpoint.is_some(), capability::CHECKPOINT),

@@ -112,6 +112,7 @@ pub fn compile(
         prepare_timeout_ms: Some(spec.prepare_timeout.ms()),
         // The caller fills in the locality keys from the compiled job.
         locality: None,
+        vm_shared_paths: None,
         image: spec.container_image().map(|image| Box::new(image.into())),
         interface: spec.launch_options.interface.as_ref().map(|name| name.as_str().into()),
         gang_devices: gang.network.filter(|_| starts_remote_ranks).map(Network::devices),

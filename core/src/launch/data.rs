@@ -6,6 +6,7 @@ use minicbor::{Decode, Encode};
 use std::fmt;
 use yard_common::id::JobId;
 use yard_common::spec::JobSpec;
+use yard_common::spec::named_data::DataRef;
 use yard_common::spec::run::SecretAs;
 use yard_common::spec::storage::{Mount, Output};
 
@@ -63,6 +64,17 @@ pub struct InputSpec {
     /// The job whose output is this input; `path` then starts with the name of that output.
     #[n(4)]
     pub producer_job: Option<JobId>,
+    /// The version, if this input is named data; `path` then starts with the name of the data.
+    #[n(5)]
+    pub data_version: Option<u32>,
+}
+
+impl InputSpec {
+    /// Whether the agent downloads the input from the cluster: it is a job's output, or named data.
+    #[must_use]
+    pub fn is_fetched(&self) -> bool {
+        self.producer_job.is_some() || self.data_version.is_some()
+    }
 }
 
 /// A directory or file that the job writes, and that outlives it.
@@ -78,6 +90,9 @@ pub struct OutputSpec {
     /// ends. `None` if the job writes directly to the destination.
     #[n(2)]
     pub workdir_path: Option<Box<str>>,
+    /// How long the cluster stores the output, in milliseconds; `None` until its job is removed.
+    #[n(3)]
+    pub keep_ms: Option<u64>,
 }
 
 /// The destination of an output.
@@ -192,10 +207,14 @@ fn inline_volume(mount: &Mount) -> Option<MountSpec> {
 pub(super) fn compile_inputs(spec: &JobSpec) -> Vec<InputSpec> {
     let inputs = spec.inputs.iter().map(|(id, input)| InputSpec {
         id: id.as_str().into(),
-        path: input.path.as_str().into(),
+        path: match &input.data {
+            Some(data) => DataRef { version: None, ..data.clone() }.to_string().into(),
+            None => input.path_text().into(),
+        },
         should_cache: input.cache,
         is_optional: input.optional,
         producer_job: input.job.as_ref().and_then(|producer| producer.id()),
+        data_version: input.data.as_ref().and_then(|data| data.version),
     });
     inputs.collect()
 }
@@ -217,6 +236,7 @@ pub(super) fn compile_outputs(spec: &JobSpec) -> Vec<OutputSpec> {
         id: id.as_str().into(),
         destination: destination_of(output),
         workdir_path: workdir_path_of(output),
+        keep_ms: spec.outputs.keep(id).map(|keep| keep.ms()),
     });
     outputs.collect()
 }

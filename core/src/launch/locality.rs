@@ -18,7 +18,7 @@ pub(crate) fn locality_keys(
     let mounts = compile_mounts(spec, sources).unwrap_or_default();
     let cached_inputs = spec.inputs.iter().filter(|(_, input)| input.cache);
     let inputs: Vec<LocalityKey> =
-        cached_inputs.map(|(_, input)| input_key(input.path.as_str(), &mounts, account)).collect();
+        cached_inputs.map(|(_, input)| input_key(input.path_text(), &mounts, account)).collect();
     let package_file = spec.python.as_ref().map(|python| &python.file).zip(packages_sha256);
     let packages = package_file.map(|(file, hash)| {
         // The file name is included because it determines the format.

@@ -135,6 +135,10 @@ pub struct LaunchSpec {
     /// `Some(true)` if the job's command may start steps. Never `Some(false)`.
     #[n(37)]
     pub steps_marker: Option<bool>,
+    /// Present on a VM whose disks are deleted with it: the pool's volumes and required mounts,
+    /// which outlive the VM.
+    #[n(38)]
+    pub vm_shared_paths: Option<Vec<Box<str>>>,
 }
 
 impl LaunchSpec {

@@ -144,7 +144,8 @@ impl State {
         let job = &self.jobs[allocation.job];
         let min_run_ms = self.queues[job.queue].settings.policy().min_run_ms;
         let min_run_ms = if mutant!("min_run_ignored") { 0 } else { min_run_ms };
-        let is_candidate = allocation.stop_cause.is_none() && self.is_reclaimable(job);
+        let is_running = allocation.stop_cause.is_none() && allocation.holds_resources();
+        let is_candidate = is_running && self.is_reclaimable(job);
         is_candidate.then(|| allocation.started_at_ms().saturating_add(min_run_ms))
     }
 

@@ -44,6 +44,10 @@ pub struct QueueRules {
     /// The users whose jobs the queue accepts, in any workspace.
     #[n(7)]
     pub allowed_users: Vec<PrincipalId>,
+    /// How long the outputs and managed checkpoints of new jobs are stored, unless a job sets that
+    /// itself; `None` until the job is removed.
+    #[n(8)]
+    pub keep_default_ms: Option<u64>,
 }
 
 /// When the jobs of a queue are preemptible even if they opt out.
@@ -74,6 +78,7 @@ impl QueueRules {
         allows_fractional_gpus: true,
         allowed_workspaces: Vec::new(),
         allowed_users: Vec::new(),
+        keep_default_ms: None,
     };
 
     /// These rules, with the recommended value in place of each protection that is off.

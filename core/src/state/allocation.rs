@@ -19,7 +19,7 @@ use yard_common::state::{AssignmentState, AttemptState};
 use yard_common::{Amounts, ExitCause};
 
 /// The resources held by one attempt, or by the attempts of a chain one after another. An
-/// allocation exists exactly as long as it holds all of these resources.
+/// allocation exists as long as it holds these resources, or waits for copies of its outputs.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Allocation {
     /// The job.
@@ -136,6 +136,24 @@ pub struct Allocation {
     /// which the ranks there are frozen. The attempt does not end earlier.
     #[n(32)]
     pub frozen_by_ms: Option<u64>,
+    /// Set once the ranks have succeeded, and the attempt waits only for second copies of its
+    /// outputs. Its assignments then hold no resources.
+    #[n(33)]
+    pub copy_wait: Option<Box<CopyWait>>,
+    /// `Some(true)` once a node has found that an output can never be copied. Never `Some(false)`.
+    #[n(34)]
+    pub copy_failure_marker: Option<bool>,
+}
+
+/// The resources that an attempt has released while it waits for copies, for its usage record.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct CopyWait {
+    /// When the resources were released, in cluster time.
+    #[n(0)]
+    pub since_ms: u64,
+    /// The assignments as they were until then.
+    #[n(1)]
+    pub assignments: Vec<Assignment>,
 }
 
 /// The part of an allocation for one group on one node.
@@ -162,6 +180,10 @@ pub struct Assignment {
     /// Since when the ranks have been stalled, in cluster time, if the node has reported a stall.
     #[n(6)]
     pub stalled_since_ms: Option<u64>,
+    /// `Some(true)` once the node has reported that only the copies of the outputs are missing.
+    /// Never `Some(false)`.
+    #[n(7)]
+    pub copy_wait_marker: Option<bool>,
 }
 
 impl Assignment {
@@ -175,7 +197,14 @@ impl Assignment {
             state: AssignmentState::Preparing,
             exit_cause: None,
             stalled_since_ms: None,
+            copy_wait_marker: None,
         }
+    }
+
+    /// Whether no process remains, and the node waits for second copies of the outputs.
+    #[must_use]
+    pub fn awaits_copy(&self) -> bool {
+        self.copy_wait_marker.is_some() && self.state != AssignmentState::Reaped
     }
 
     /// Whether the ranks have exited, or their node was marked `Lost`.
@@ -198,13 +227,20 @@ impl Allocation {
         let assignments =
             self.assignments.iter().map(|assignment| (&assignment.amounts, &assignment.gpus));
         let spares = self.spares().iter().map(|spare| (&spare.amounts, &spare.gpus));
-        let mut total = QuotaUsage { task_count: 1, ..QuotaUsage::default() };
+        let task_count = self.holds_resources().into();
+        let mut total = QuotaUsage { task_count, ..QuotaUsage::default() };
         for (amounts, gpus) in assignments.chain(spares) {
             total.amounts =
                 total.amounts.checked_add(amounts).expect("assignments fit their nodes");
             total.gpu_parts += gpus.total_parts();
         }
         self.charge().applied_to(total)
+    }
+
+    /// Whether the allocation holds its resources, and does not just wait for copies of outputs.
+    #[must_use]
+    pub fn holds_resources(&self) -> bool {
+        self.copy_wait.is_none()
     }
 
     /// How the allocation counts toward guarantees, fair share and quotas on GPU models.
@@ -219,6 +255,9 @@ impl Allocation {
     /// its release counts as already due.
     #[must_use]
     pub fn release_at_ms(&self, compiled: &CompiledJob) -> u64 {
+        if !self.holds_resources() {
+            return 0;
+        }
         if let Some(kill_deadline_at_ms) = self.kill_deadline_at_ms {
             return kill_deadline_at_ms.saturating_add(compiled.saving_duration_ms());
         }

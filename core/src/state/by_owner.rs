@@ -54,6 +54,12 @@ impl<O: Ord + Clone, T: Ord + Clone> OwnerIndex<O, T> {
         self.total_weight
     }
 
+    /// The total weight of one owner's entries.
+    #[must_use]
+    pub fn weight_of(&self, owner: &O) -> u64 {
+        self.owner_weights.get(owner).copied().unwrap_or(0)
+    }
+
     /// All entries as (owner, creation time, entry), each with its weight.
     pub fn iter(&self) -> impl Iterator<Item = (&(O, u64, T), &u64)> {
         self.entry_weights.iter()
@@ -86,7 +92,7 @@ impl<O: Ord + Clone, T: Ord + Clone> OwnerIndex<O, T> {
 
     /// Updates the totals after the weight of one of an owner's entries has changed.
     fn update_totals(&mut self, owner: O, old_weight: u64, new_weight: u64) {
-        let old_total = self.owner_weights.get(&owner).copied().unwrap_or(0);
+        let old_total = self.weight_of(&owner);
         let new_total = old_total - old_weight + new_weight;
         self.total_weight = self.total_weight - old_weight + new_weight;
         self.owners_by_weight.remove(&(old_total, owner.clone()));

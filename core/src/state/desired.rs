@@ -9,6 +9,12 @@ use yard_common::id::{AllocationId, NodeId};
 use yard_common::state::{AssignmentState, AttemptState};
 
 impl State {
+    /// The allocations that hold resources on a node, other than as a spare.
+    pub fn resource_holders_on(&self, node: NodeId) -> impl Iterator<Item = AllocationId> {
+        let ids = self.nodes[node].allocations.iter().map(|(id, ())| *id);
+        ids.filter(|id| self.allocations[*id].holds_resources())
+    }
+
     /// The current desired set of a node; `None` if the node does not exist.
     #[must_use]
     pub fn desired_set(&self, id: NodeId) -> Option<DesiredSet> {

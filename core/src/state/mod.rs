@@ -10,6 +10,7 @@ mod by_owner;
 mod check;
 mod checkpoint;
 mod config;
+mod data;
 mod dedup;
 mod desired;
 mod digest;
@@ -33,11 +34,12 @@ mod timer;
 mod usage;
 
 pub use access::{Principal, Revocation, Secret, SecretName, Token};
-pub use allocation::{Allocation, Assignment};
+pub use allocation::{Allocation, Assignment, CopyWait};
 pub use by_owner::OwnerIndex;
 pub use check::{Rule, Violation};
 pub use checkpoint::{Checkpoint, CheckpointWait, StopTimes};
 pub use config::{Experiment, Pool, Queue, VolumeRecord, Workspace};
+pub use data::{DataCatalog, DataKey, DataTree, DataVersion};
 pub use dedup::{DedupTable, RequestOutcome, RequestRecord};
 pub use digest::RollingDigest;
 pub use failures::{FailureOnNode, FailuresByNode};
@@ -168,7 +170,7 @@ pub struct State {
     /// on the first.
     #[n(26)]
     pub dependents: OrderedMap<(JobId, JobId), ()>,
-    /// Finished jobs by the cluster time at which they finished.
+    /// Finished jobs by the cluster time at which they finished, except for `kept_jobs`.
     #[n(27)]
     pub finished_jobs: OrderedMap<(u64, JobId), ()>,
     /// The interned resource requests (`TaskShape`s) of jobs and allocations.
@@ -262,6 +264,15 @@ pub struct State {
     #[n(50)]
     #[cbor(default)]
     pub checkpoints: CheckpointCatalog,
+    /// The named data of all workspaces.
+    #[n(51)]
+    #[cbor(default)]
+    pub data: DataCatalog,
+    /// The finished jobs with stored files that have not expired. They are never evicted, and are
+    /// in neither `finished_jobs` nor `evictable_jobs`.
+    #[n(52)]
+    #[cbor(default)]
+    pub kept_jobs: OwnerIndex<PrincipalId, JobId>,
 }
 
 impl Default for State {
@@ -318,6 +329,8 @@ impl Default for State {
             sharing: Sharing::default(),
             spending: Spending::default(),
             checkpoints: CheckpointCatalog::default(),
+            data: DataCatalog::default(),
+            kept_jobs: OwnerIndex::default(),
         }
     }
 }
@@ -327,6 +340,12 @@ impl State {
     #[must_use]
     pub fn now_ms(&self) -> u64 {
         self.clock.cluster_ms
+    }
+
+    /// The number of jobs that have not finished.
+    #[must_use]
+    pub fn unfinished_job_count(&self) -> u64 {
+        self.jobs.len().saturating_sub(self.finished_jobs.len() + self.kept_jobs.len()) as u64
     }
 
     /// The issue time for a user's new certificate, in milliseconds since 1970 (UTC). It is never

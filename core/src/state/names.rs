@@ -32,6 +32,7 @@ impl State {
             | Object::Job(_)
             | Object::Allocation(_)
             | Object::ConfigEntry
+            | Object::Data
             | Object::Member(_) => None,
         };
         kind_and_name.map_or_else(|| object.to_string(), |(kind, name)| format!("{kind} {name}"))

@@ -52,6 +52,10 @@ pub struct Node {
     /// The assignments of ended attempts whose processes are not yet known to be reaped.
     #[n(10)]
     pub leftover_assignments: OrderedMap<AssignmentId, Leftover>,
+    /// How many of `allocations` hold no resources, because they only wait for copies of their
+    /// outputs; `None` instead of 0.
+    #[n(34)]
+    pub copy_wait_count: Option<u32>,
     /// The current or planned drain.
     #[n(11)]
     pub drain: Option<Drain>,
@@ -359,7 +363,13 @@ impl Node {
     /// Whether the node has no allocations or leftovers, and is not a spare.
     #[must_use]
     pub fn is_idle(&self) -> bool {
-        self.allocations.is_empty()
+        self.allocations.is_empty() && self.is_vacant()
+    }
+
+    /// Whether all of the node's resources are free. Outputs on it may still wait for their copies.
+    #[must_use]
+    pub fn is_vacant(&self) -> bool {
+        self.allocations.len() <= self.copy_wait_count.unwrap_or(0) as usize
             && self.leftover_assignments.is_empty()
             && self.spare_of.is_none()
     }

@@ -96,6 +96,8 @@ fields! {
     sharing => "sharing",
     spending => "spending",
     checkpoints => "checkpoints",
+    data => "data",
+    kept_jobs => "kept_jobs",
 }
 
 /// For each schema, the feature level that introduced it and the number of fields that it hashes.
@@ -134,7 +136,7 @@ const SCHEMAS: &[(FeatureLevel, u16)] = &[
     (feature::replay::LARGE_CHECKPOINTS, 49),
     (feature::replay::PERSONAL_SECRETS, 49),
     (feature::replay::EXPIRED_REPAIRS, 49),
-    (feature::VERIFIED_RESULTS, 49),
+    (feature::VERIFIED_RESULTS, 51),
 ];
 
 /// How the state is hashed at a feature level.

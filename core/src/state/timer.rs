@@ -80,6 +80,12 @@ pub enum Timer {
     /// The ranks of an allocation on a lost node are frozen by now.
     #[n(19)]
     RanksFrozen(#[n(0)] AllocationId),
+    /// The stored outputs or checkpoints of a finished job expire.
+    #[n(20)]
+    Expiry(#[n(0)] JobId),
+    /// A replica of one of a task's managed checkpoints becomes late.
+    #[n(21)]
+    LateReplica(#[n(0)] TaskId),
 }
 
 /// The timers that are set, ordered by the cluster time at which they are due.

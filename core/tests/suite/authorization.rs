@@ -171,22 +171,29 @@ fn allowed_actors(command: &Command) -> &'static [ActorKey] {
             | ConfigCommand::AddVolume { .. }
             | ConfigCommand::SetVolume(..)
             | ConfigCommand::RemoveVolume(_) => &[CLUSTER_ADMIN, CLUSTER_OPERATOR],
+            ConfigCommand::AddData { .. } => {
+                &[CLUSTER_ADMIN, CLUSTER_OPERATOR, WORKSPACE_ADMIN, WORKSPACE_OPERATOR, JOB_OWNER]
+            }
+            ConfigCommand::RemoveData { .. } => WORKSPACE_USERS,
         },
         Command::Node(command) => allowed_node_actors(command),
         Command::Job(command) => allowed_job_actors(command),
     }
 }
 
+/// The actors with at least the role `User` in the job's workspace.
+const WORKSPACE_USERS: &[ActorKey] = &[
+    CLUSTER_ADMIN,
+    CLUSTER_OPERATOR,
+    WORKSPACE_ADMIN,
+    WORKSPACE_OPERATOR,
+    JOB_OWNER,
+    WORKSPACE_USER,
+];
+
 fn allowed_job_actors(command: &JobCommand) -> &'static [ActorKey] {
     match command {
-        JobCommand::Submit(_) => &[
-            CLUSTER_ADMIN,
-            CLUSTER_OPERATOR,
-            WORKSPACE_ADMIN,
-            WORKSPACE_OPERATOR,
-            JOB_OWNER,
-            WORKSPACE_USER,
-        ],
+        JobCommand::Submit(_) => WORKSPACE_USERS,
         JobCommand::Adjust { adjustment, .. } if adjustment.force_marker.is_some() => {
             &[CLUSTER_ADMIN, CLUSTER_OPERATOR]
         }
@@ -346,6 +353,7 @@ fn config_commands(fixture: &Fixture) -> Vec<Command> {
     let volume = VolumeId(0);
     let name = "data".to_string();
     let definition = String::new();
+    let tree = crate::named_data::tree(fixture.cluster.state.jobs[fixture.job].owner, 1);
     let commands = vec![
         ConfigCommand::AddWorkspace("new".into()),
         ConfigCommand::RemoveWorkspace(workspace),
@@ -361,6 +369,8 @@ fn config_commands(fixture: &Fixture) -> Vec<Command> {
         ConfigCommand::SetVolume(volume, String::new()),
         ConfigCommand::RemoveVolume(volume),
         ConfigCommand::SetPoolSetup(pool, None),
+        ConfigCommand::AddData { workspace, name: "data".into(), tree },
+        ConfigCommand::RemoveData { workspace, name: "data".into(), number: None },
     ];
     commands.into_iter().map(Command::Config).collect()
 }

@@ -118,6 +118,7 @@ fn render_spec(launch_spec: &LaunchSpec) -> (String, Vec<String>) {
         worker: _,
         auto_resume_marker: _,
         steps_marker: _,
+        vm_shared_paths: _,
     } = launch_spec;
     let processes = render_processes(launch_spec);
     let python_options =

@@ -2,8 +2,10 @@
 //! After each command, the test cluster also checks that every node whose work has changed was
 //! notified.
 
+mod expiry;
 mod formats;
 mod large;
+mod late_replicas;
 mod snapshots;
 
 pub(crate) use snapshots::add_sample_records as add_snapshot_records;

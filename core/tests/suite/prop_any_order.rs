@@ -313,6 +313,7 @@ impl Scenario {
                     .chain
                     .slice(first_position, allocation_record.unrecalled_chain_len),
             ),
+            13 if detail_seed.is_multiple_of(2) => ReportKind::AwaitsCopy,
             12 | 13 => ReportKind::Reaped,
             14 => ReportKind::Stalled { inactive_for_ms: ordinary_or_extreme(detail_seed) },
             _ if detail_seed % 3 == 1 => {

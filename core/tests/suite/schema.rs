@@ -117,6 +117,11 @@ fn add_records_of_other_suites(cluster: &mut TestCluster, level: FeatureLevel) {
     if level >= feature::replay::PERSONAL_SECRETS {
         crate::personal_secrets::add_sample_records(cluster);
     }
+    if level >= feature::VERIFIED_RESULTS {
+        crate::named_data::add_sample_records(cluster);
+        crate::kept_jobs::add_sample_records(cluster);
+        crate::copy_wait::add_sample_records(cluster);
+    }
 }
 
 /// Adds a snapshot, and sets the fields of a restore directly. A restore would set them too, but

@@ -244,6 +244,8 @@ mod tests {
             holders: vec![NodeId(1)],
             replica_target: None,
             skips_replica: false,
+            replica_due_at_ms: None,
+            late_replica_count: None,
             durable,
         };
         let report = ReportedCheckpoint {

@@ -199,6 +199,7 @@ fn build_detail_in(
             pool_volumes.collect(),
         )
         .map(|launch| with_image_pins_and_credentials(launch, state, id))
+        .map(|launch| crate::vm_disk::with_shared_paths(launch, state, node))
         .map(|launch| with_continuation_facts(launch, state, job, parsed_spec))
         .map(|launch| with_trial_parameters(launch, job, parsed_spec, &allocation.chain))
         .map(|launch| {
@@ -244,10 +245,11 @@ fn with_continuation_facts(
     };
     let has_other_code = !earlier_jobs().all(|earlier| earlier.is_some_and(has_same_code));
     let times = earlier_jobs().map(|earlier| earlier.map_or(0, |it| it.submitted_at.wall_ms));
-    // The output of a job never changes, although each copy of it is new.
+    // A job's output or a version of data never changes, although each copy of it is new.
     let reads_job_output = parsed_spec.spec.as_ref().is_some_and(|spec| {
         let variable = spec.batch.as_ref().and_then(|batch| batch.split_items_variable());
-        let mut job_inputs = spec.inputs.iter().filter(|(_, input)| input.job.is_some());
+        let mut job_inputs =
+            spec.inputs.iter().filter(|(_, it)| it.job.is_some() || it.data.is_some());
         job_inputs.any(|(name, _)| {
             variable.is_some_and(|(it, _)| it.strip_prefix("YARD_INPUT_") == Some(&name.upper()))
         })
@@ -303,8 +305,12 @@ fn compile_launch_spec(
 }
 
 /// Replaces the timeouts of the job's spec by those of the compiled job, which its queue may have
-/// shortened.
+/// shortened, and applies the queue's default expiry.
 fn with_compiled_timeouts(mut launch: LaunchSpec, compiled: &CompiledJob) -> LaunchSpec {
+    let keep_default_ms = compiled.retention.as_ref().and_then(|retention| retention.default_ms);
+    for output in &mut launch.outputs {
+        output.keep_ms = output.keep_ms.or(keep_default_ms);
+    }
     launch.stop.grace_ms = compiled.grace_ms;
     launch.prepare_timeout_ms = Some(compiled.prepare_timeout_ms);
     if let Some(prepare) = &mut launch.prepare {

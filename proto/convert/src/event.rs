@@ -190,7 +190,7 @@ fn object_changed(state: &State, object: Object) -> v1::ObjectChanged {
             (Kind::Experiment, id.to_string(), or_empty(name))
         }
         // The API calls a configuration entry a "definition".
-        Object::ConfigEntry => (Kind::Definition, String::new(), String::new()),
+        Object::ConfigEntry | Object::Data => (Kind::Definition, String::new(), String::new()),
         Object::Machine(id) => {
             let name = state.machines.get(&id).map(|machine| &*machine.name);
             (Kind::Machine, id.to_string(), or_empty(name))

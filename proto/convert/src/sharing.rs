@@ -28,6 +28,7 @@ pub fn updated_queue_rules(
     Ok(QueueRules {
         stop_ms_max: update.stop_max.map_or(current.stop_ms_max, |limit| limit.limit_ms),
         prepare_ms_max: update.prepare_max.map_or(current.prepare_ms_max, |limit| limit.limit_ms),
+        keep_default_ms: update.keep_default.map_or(current.keep_default_ms, |keep| keep.limit_ms),
         forced_preemption: match update.force_preemptible {
             // The enum's value 0 means that the field is not set.
             0 => current.forced_preemption,
@@ -95,6 +96,7 @@ pub(crate) fn queue_rules_to_proto(state: &State, rules: &QueueRules) -> v1::Que
     v1::QueueRules {
         stop_max: Some(v1::DurationLimit { limit_ms: rules.stop_ms_max }),
         prepare_max: Some(v1::DurationLimit { limit_ms: rules.prepare_ms_max }),
+        keep_default: Some(v1::DurationLimit { limit_ms: rules.keep_default_ms }),
         force_preemptible: rules.forced_preemption.to_proto().into(),
         restrict_owners: Some(rules.restricts_owners),
         charge_largest_share: Some(rules.charges_largest_share),

@@ -32,7 +32,7 @@ impl Invariant for CloudNoticeDrainsNode {
             if drain_at_ms.is_none_or(|drain_at_ms| drain_at_ms > state.now_ms()) {
                 continue;
             }
-            let mut allocations = node.allocations.iter().map(|(allocation, ())| *allocation);
+            let mut allocations = state.resource_holders_on(*id);
             let unstopped_allocation = allocations
                 .find(|allocation| state.allocations[*allocation].state != AttemptState::Stopping);
             if let Some(allocation) = unstopped_allocation {

@@ -30,7 +30,8 @@
 //!   [`losses_explained`], [`retries_within_budget`], [`cordons_explained`], [`gangs_repaired`],
 //!   [`boots_in_order`], [`watchdog_stops_justified`], [`incidents_justified`]
 //! - **P10**: a managed checkpoint that was shown as safe is never lost while a copy of each of its
-//!   parts survives: [`safe_checkpoints_survive`], [`checkpoint_work_announced`]
+//!   parts survives, and outputs have a second copy when their job succeeds:
+//!   [`safe_checkpoints_survive`], [`checkpoint_work_announced`], [`outputs_copied_before_success`]
 
 pub mod acked_submissions_survive;
 pub mod all_jobs_finish;
@@ -57,6 +58,7 @@ pub mod maintenance_not_penalized;
 pub mod no_overlap_strict;
 pub mod one_terminal_state;
 pub mod one_writer;
+pub mod outputs_copied_before_success;
 pub mod pending_reason_matches;
 pub mod queue_head_not_overtaken;
 pub mod queue_order;
@@ -231,6 +233,7 @@ pub fn all_invariants() -> InvariantSet {
         Box::<fences_increase::FencesIncrease>::default(),
         Box::<queue_head_not_overtaken::QueueHeadNotOvertaken>::default(),
         Box::<gang_all_or_nothing::GangAllOrNothing>::default(),
+        Box::<outputs_copied_before_success::OutputsCopiedBeforeSuccess>::default(),
         Box::<gangs_repaired::GangsRepaired>::default(),
         Box::<gpu_not_oversubscribed::GpuNotOversubscribed>::default(),
         Box::<incidents_justified::IncidentsJustified>::default(),

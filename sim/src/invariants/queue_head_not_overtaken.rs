@@ -243,7 +243,9 @@ fn count_nodes_by_pool_and_model(
         };
         let has_capacity_left = |node: &&Node| {
             let mut free = FreeResources::when_empty(node);
-            let blocking_allocations = node.allocations.iter().filter(|(id, ())| is_blocking(id));
+            let holders = node.allocations.iter();
+            let holders = holders.filter(|(id, ())| state.allocations[**id].holds_resources());
+            let blocking_allocations = holders.filter(|(id, ())| is_blocking(id));
             let assignments =
                 blocking_allocations.flat_map(|(id, ())| &state.allocations[*id].assignments);
             let is_this_node =

@@ -30,7 +30,7 @@ fn sum_usage(
             .iter()
             .any(|(quota_key, _, _)| *quota_key == key);
         if counts_against_key {
-            usage.task_count += 1;
+            usage.task_count += u64::from(allocation.holds_resources());
             usage.gpu_parts += allocation
                 .assignments
                 .iter()

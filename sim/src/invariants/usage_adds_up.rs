@@ -41,7 +41,7 @@ impl UsageAddsUp {
     }
 
     /// Adds the GPU time of assignments that a gang has lost. A rebooted machine releases its GPUs
-    /// while the gang's other nodes still hold theirs.
+    /// while the gang's other nodes still hold theirs. So does an attempt that waits for copies.
     fn accrue_lost_assignments(&mut self, state: &State, now_ms: u64) {
         for (id, HeldGpus { since_ms, parts }) in &mut self.assignment_gpus {
             let Some(allocation) = state.allocations.get(*id) else { continue };
@@ -64,7 +64,7 @@ impl Invariant for UsageAddsUp {
             Observation::CommandApplied(step) => {
                 let now_ms = step.state.now_ms();
                 self.accrue_spare_usage(step.state, now_ms);
-                if matches!(step.command, Command::Node(_)) {
+                if matches!(step.command, Command::Node(_) | Command::Report(_)) {
                     self.accrue_lost_assignments(step.state, now_ms);
                 }
                 for event in &step.result.events {

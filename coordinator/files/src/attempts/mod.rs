@@ -501,6 +501,7 @@ impl HistoryTables {
                 | ReportKind::Checkpoint(_)
                 | ReportKind::Progress(_)
                 | ReportKind::CheckpointProgress
+                | ReportKind::AwaitsCopy
                 | ReportKind::Active => continue,
             };
             for exit in exits.iter().filter(|exit| !exit.cause.is_success()) {

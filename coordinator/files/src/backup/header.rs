@@ -73,7 +73,7 @@ impl BackupHeader {
             feature_level: state.feature_level,
             coordinators,
             job_count,
-            unfinished_job_count: job_count.saturating_sub(state.finished_jobs.len() as u64),
+            unfinished_job_count: state.unfinished_job_count(),
             node_count: state.nodes.len() as u64,
             has_sealing_keys: false,
         }

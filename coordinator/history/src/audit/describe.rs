@@ -306,6 +306,14 @@ fn describe_config_command(state: &State, command: &ConfigCommand) -> AuditRecor
         }
         ConfigCommand::SetVolume(id, _) => object_record("set", Object::Volume(*id)),
         ConfigCommand::RemoveVolume(id) => object_record("remove", Object::Volume(*id)),
+        ConfigCommand::AddData { workspace, name, .. } => {
+            audit_record("create", &format!("data {name}"), &workspace_detail(state, *workspace))
+        }
+        ConfigCommand::RemoveData { workspace, name, number } => {
+            let version = number.map_or(String::new(), |number| format!("@{number}"));
+            let object = format!("data {name}{version}");
+            audit_record("remove", &object, &workspace_detail(state, *workspace))
+        }
     }
 }
 

@@ -83,7 +83,9 @@ pub fn allocation_record(
     lost_work: LostWork,
 ) -> Option<HistoryRecord> {
     let allocation = state.allocations.get(id)?;
-    let assignments = allocation.assignments.iter().map(|assignment| HeldResources {
+    let copy_wait = allocation.copy_wait.as_deref();
+    let assignments = copy_wait.map_or(&allocation.assignments, |wait| &wait.assignments);
+    let assignments = assignments.iter().map(|assignment| HeldResources {
         node: assignment.node,
         cpu_milli: assignment.amounts.cpu_milli,
         gpus: assignment.gpus,
@@ -112,7 +114,8 @@ pub fn allocation_record(
         let model =
             device.map_or(if gpu_count > 0.0 { "unknown" } else { "" }, |device| &device.model);
         let price_per_hour = node.and_then(|node| hourly_price(state, node, cpu_count, gpu_count));
-        let held = to_wall_ms(resources.granted_at_ms)..ended_at.wall_ms;
+        let released_at_ms = copy_wait.map_or(ended_at.cluster_ms, |wait| wait.since_ms);
+        let held = to_wall_ms(resources.granted_at_ms)..to_wall_ms(released_at_ms);
         // A report treats a line's amounts as spread evenly over the line's period. So the time
         // after the checkpoint, in which work was lost, gets separate lines.
         let lost_since_wall_ms = if lost_work.lost_fraction > 0.0 {

@@ -273,7 +273,7 @@ fn cluster_counts(state: &State) -> v1::ClusterCounts {
     let mut counts = v1::ClusterCounts {
         nodes: u32::try_from(state.nodes.len()).unwrap_or(u32::MAX),
         jobs: state.jobs.len() as u64,
-        jobs_live: (state.jobs.len() as u64).saturating_sub(state.finished_jobs.len() as u64),
+        jobs_live: state.unfinished_job_count(),
         allocations: state.allocations.len() as u64,
         managed_pools: state.managed_pools.len() as u32,
         ..v1::ClusterCounts::default()

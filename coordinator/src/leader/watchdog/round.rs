@@ -295,6 +295,7 @@ fn stored_culprit(
 /// The task that runs on an allocation, unless it is being stopped.
 fn running_task(allocation: &Allocation) -> Option<(TaskIndex, AttemptNumber)> {
     let is_running = allocation.stop_cause.is_none()
+        && allocation.holds_resources()
         && allocation.started_task_count > allocation.ended_task_count;
     allocation.remaining_chain().tasks().next().filter(|_| is_running)
 }

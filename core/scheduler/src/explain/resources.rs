@@ -202,8 +202,8 @@ impl DryRun<'_> {
             self.eligible_nodes().map(|(node_id, _)| node_id).collect();
         let mut used_gpu_parts: BTreeMap<(JobId, NodeId), u64> = BTreeMap::new();
         for node_id in &eligible_nodes {
-            for (allocation_id, ()) in self.view.nodes[*node_id].allocations.iter() {
-                let allocation = &self.view.allocations[*allocation_id];
+            for allocation_id in self.view.resource_holders_on(*node_id) {
+                let allocation = &self.view.allocations[allocation_id];
                 let node_assignments =
                     allocation.assignments.iter().filter(|assignment| assignment.node == *node_id);
                 let gpu_parts: u64 =

@@ -120,6 +120,7 @@ pub(super) fn could_ever_start(dry_run: &DryRun<'_>) -> bool {
         node.used_amounts = Amounts::ZERO;
         node.used_device_parts = Shared::from(vec![0; original_node.inventory.devices.len()]);
         node.allocations = OrderedMap::default();
+        node.copy_wait_count = None;
         node.leftover_assignments = OrderedMap::default();
         node.spare_of = None;
     }

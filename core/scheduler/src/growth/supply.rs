@@ -292,6 +292,7 @@ pub(crate) fn expected_node(
         used_amounts: Amounts::ZERO,
         allocations: OrderedMap::default(),
         leftover_assignments: OrderedMap::default(),
+        copy_wait_count: None,
         drain: None,
         is_cordoned: false,
         maintenance_until_ms: 0,

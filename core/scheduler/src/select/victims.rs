@@ -386,8 +386,9 @@ impl<'t> VictimSelector<'t> {
 
     /// The attempts that run on a node, or have it as a spare.
     fn attempts_on(&self, node_id: NodeId) -> Vec<AllocationId> {
-        let node = &self.round.view.nodes[node_id];
-        node.allocations.iter().map(|(id, ())| id).chain(node.spare_of()).copied().collect()
+        let view = self.round.view;
+        let spare_of = view.nodes[node_id].spare_of().iter().copied();
+        view.resource_holders_on(node_id).chain(spare_of).collect()
     }
 
     /// The loss of preempting an attempt. With `LeastLostWork`, it is the time since the attempt's
@@ -487,8 +488,8 @@ impl<'t> VictimSelector<'t> {
         let round = self.round;
         let mut due_times_ms = round.promises.firm_starts_on(node_id, &round.ledger);
         due_times_ms.any(|due_at_ms| {
-            let mut attempts = round.view.nodes[node_id].allocations.iter();
-            attempts.any(|(id, ())| round.release_at_ms_if_stopped(*id, round.now_ms) > due_at_ms)
+            let mut attempts = round.view.resource_holders_on(node_id);
+            attempts.any(|id| round.release_at_ms_if_stopped(id, round.now_ms) > due_at_ms)
         })
     }
 

@@ -233,6 +233,7 @@ impl World {
             ReportKind::Stalled { .. }
             | ReportKind::Active
             | ReportKind::WritesLost
+            | ReportKind::AwaitsCopy
             | ReportKind::Checkpoint(_)
             | ReportKind::Progress(_)
             | ReportKind::CheckpointProgress => {

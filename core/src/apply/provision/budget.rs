@@ -150,8 +150,8 @@ impl State {
     /// The allocations whose costs count toward a budget's scope, and that are not stopping. For a
     /// workspace, only allocations in managed pools with prices count.
     fn allocations_charged_to(&self, scope: BudgetScope) -> Vec<AllocationId> {
-        let active_allocations =
-            self.allocations.iter().filter(|(_, allocation)| allocation.stop_cause.is_none());
+        let allocations = self.allocations.iter().filter(|(_, it)| it.holds_resources());
+        let active_allocations = allocations.filter(|(_, it)| it.stop_cause.is_none());
         let allocations_in_scope = active_allocations.filter(|(_, allocation)| {
             // All nodes of a gang are in one pool, so any of them gives the pool.
             let node = allocation

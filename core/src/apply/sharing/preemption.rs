@@ -173,8 +173,9 @@ impl State {
             let has_expired = hold
                 .hold_expires_at_ms
                 .is_some_and(|expires_at_ms| expires_at_ms <= context.now_ms);
-            let is_any_victim_allocated =
-                || hold.stopping_attempts().any(|id| self.allocations.contains(id));
+            let holds_resources =
+                |id| self.allocations.get(id).is_some_and(|victim| victim.holds_resources());
+            let is_any_victim_allocated = || hold.stopping_attempts().any(holds_resources);
             if has_expired || !self.has_task_for_hold(hold, hold_index) {
                 self.sharing.preemptions.remove(key);
             } else if hold.hold_expires_at_ms.is_none() && !is_any_victim_allocated() {

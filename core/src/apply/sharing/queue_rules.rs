@@ -20,6 +20,8 @@ pub(in crate::apply) fn check_queue_rules(rules: &QueueRules) -> Result<(), Reje
     check_duration_range("stop_max_ms", rules.stop_ms_max.unwrap_or(0), 0, DURATION_MS_MAX)?;
     let prepare_ms_max = rules.prepare_ms_max.unwrap_or(DURATION_MS_MAX);
     check_duration_range("prepare_max_ms", prepare_ms_max, PREPARE_LIMIT_MS_MIN, DURATION_MS_MAX)?;
+    let keep_default_ms = rules.keep_default_ms.unwrap_or(1);
+    check_duration_range("keep_default_ms", keep_default_ms, 1, DURATION_MS_MAX)?;
     check_range("allowed_workspaces", rules.allowed_workspaces.len(), 0, QUEUE_ACCESS_LIST_MAX)?;
     check_range("allowed_users", rules.allowed_users.len(), 0, QUEUE_ACCESS_LIST_MAX)
 }

@@ -209,7 +209,8 @@ fn check_quota_usage(state: &State, checker: &mut Checker) {
     for (_, allocation) in state.allocations.iter() {
         let mut add_usage =
             |usage| add_usage(allocation.job, allocation.charge().applied_to(usage));
-        add_usage(QuotaUsage { task_count: 1, ..QuotaUsage::default() });
+        let task_count = allocation.copy_wait.is_none().into();
+        add_usage(QuotaUsage { task_count, ..QuotaUsage::default() });
         let spares = allocation.spares().iter().map(|spare| (spare.amounts, spare.gpus));
         let assignments =
             allocation.assignments.iter().map(|assignment| (assignment.amounts, assignment.gpus));

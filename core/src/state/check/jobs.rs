@@ -222,22 +222,32 @@ fn check_dependents(state: &State, checker: &mut Checker) {
     }
 }
 
-/// `State::finished_jobs`, an index by end time, holds exactly the finished jobs.
+/// `State::kept_jobs` holds exactly the finished jobs with stored files, and `State::finished_jobs`
+/// the other ones.
 fn check_finished_jobs(state: &State, checker: &mut Checker) {
+    let is_due = |(at_ms, _): &(u64, Timer)| *at_ms <= state.now_ms();
+    let due_timers: Vec<Timer> = state.timers.iter().take_while(is_due).map(|it| it.1).collect();
+    let kept: BTreeSet<JobId> = state.kept_jobs.iter().map(|((_, _, id), _)| *id).collect();
+    let must_be_kept = state.jobs.iter().filter(|(id, job)| {
+        state.has_stored_files(*id, job)
+            || kept.contains(id) && due_timers.contains(&Timer::Expiry(*id))
+    });
+    let must_be_kept = must_be_kept.map(|(id, _)| id).collect();
+    checker.require_eq(Rule::FinishedJobs, || "kept jobs".into(), &kept, &must_be_kept);
     let index_key = |(id, job): (JobId, &Job)| Some((job.finished_at?.cluster_ms, id));
-    let recomputed: BTreeSet<(u64, JobId)> = state.jobs.iter().filter_map(index_key).collect();
+    let other_jobs = state.jobs.iter().filter(|(id, _)| !kept.contains(id));
+    let recomputed: BTreeSet<(u64, JobId)> = other_jobs.filter_map(index_key).collect();
     let stored: BTreeSet<_> = state.finished_jobs.iter().map(|(key, ())| *key).collect();
     checker.require_eq(Rule::FinishedJobs, || "finished jobs".into(), &stored, &recomputed);
-    check_evictable_jobs(state, checker);
+    check_evictable_jobs(state, kept, checker);
 }
 
-/// `State::evictable_jobs` holds exactly the finished jobs that no job depends on. Below the
-/// feature level `USER_QUOTAS`, it is empty.
-fn check_evictable_jobs(state: &State, checker: &mut Checker) {
+/// `State::evictable_jobs` holds exactly the finished jobs that are not `kept`, and that no job
+/// depends on. Below the feature level `USER_QUOTAS`, it is empty.
+fn check_evictable_jobs(state: &State, mut kept: BTreeSet<JobId>, checker: &mut Checker) {
     let is_index_enabled = state.feature_level >= feature::replay::USER_QUOTAS;
-    let dependencies: BTreeSet<JobId> = state.dependents.iter().map(|((id, _), ())| *id).collect();
-    let evictable_jobs =
-        state.jobs.iter().filter(|(id, _)| is_index_enabled && !dependencies.contains(id));
+    kept.extend(state.dependents.iter().map(|((id, _), ())| *id));
+    let evictable_jobs = state.jobs.iter().filter(|(id, _)| is_index_enabled && !kept.contains(id));
     let index_entry = |(id, job): (JobId, &Job)| {
         Some(((job.owner, job.finished_at?.cluster_ms, id), job.retention_weight()))
     };
@@ -250,7 +260,7 @@ fn check_evictable_jobs(state: &State, checker: &mut Checker) {
         &stored,
         &recomputed,
     );
-    let is_consistent = state.evictable_jobs.is_consistent();
+    let is_consistent = state.evictable_jobs.is_consistent() && state.kept_jobs.is_consistent();
     checker.require(Rule::FinishedJobs, is_consistent, || {
         "the owners' total weights are wrong".into()
     });

@@ -7,7 +7,7 @@
 
 use super::{Checker, Rule};
 use crate::command::{QuotaScope, Role, TokenScope};
-use crate::state::{SecretName, State};
+use crate::state::{DataVersion, SecretName, State};
 use crate::table::NamedTable;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
@@ -38,6 +38,7 @@ pub(super) fn check(state: &State, checker: &mut Checker) {
     check_stored_counts(state, checker);
     check_users(state, checker);
     check_references(state, checker);
+    check_data(state, checker);
     for (id, _) in state.members.iter() {
         let was_assigned = id.0 <= state.last_member_id;
         let last_id = state.last_member_id;
@@ -198,5 +199,21 @@ fn check_references(state: &State, checker: &mut Checker) {
     }
     for (id, volume) in state.volumes.iter() {
         require_workspace(state, volume.workspace, || format!("volume {id}"), checker);
+    }
+}
+
+/// Named data is in a workspace and indexed, and the versions that unfinished jobs read exist.
+fn check_data(state: &State, checker: &mut Checker) {
+    let rule = Rule::References;
+    for (workspace, key, DataVersion { tree, .. }) in state.data.iter() {
+        require_workspace(state, workspace, || format!("data {}", key.name), checker);
+        let is_indexed = state.data.refers_to(tree.owner, &tree.manifest_hash);
+        checker.require(rule, is_indexed, || format!("the tree of {key:?} is not indexed"));
+    }
+    for (id, job) in state.jobs.iter().filter(|(_, job)| !job.state.is_terminal()) {
+        for pin in job.compiled.pinned_data.iter().flatten() {
+            let exists = state.data.get(job.workspace, &pin.name, Some(pin.number)).is_some();
+            checker.require(rule, exists, || format!("job {id} reads the missing {pin:?}"));
+        }
     }
 }

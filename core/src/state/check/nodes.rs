@@ -48,6 +48,10 @@ fn check_allocations_and_flags(state: &State, id: NodeId, node: &Node, checker: 
         &stored,
         &recomputed,
     );
+    let waits = recomputed.iter().filter(|id| state.allocations[**id].copy_wait.is_some());
+    let wait_count = Some(waits.count() as u32).filter(|count| *count > 0);
+    let describe = || format!("node {id}, waits for copies");
+    checker.require_eq(Rule::NodeAccounting, describe, &node.copy_wait_count, &wait_count);
     for (assignment_id, _) in node.leftover_assignments.iter() {
         let allocation_exists = state.allocations.contains(assignment_id.allocation);
         checker.require(Rule::NodeAccounting, !allocation_exists, || {

@@ -41,6 +41,11 @@ pub(super) fn check(state: &State, checker: &mut Checker) {
             format!("allocation {id} is preparing without a deadline")
         });
     }
+    for (task, record) in state.checkpoints.tasks.iter() {
+        if let Some(at_ms) = record.next_replica_due_at_ms() {
+            require_timer(state, at_ms, Timer::LateReplica(*task), checker);
+        }
+    }
     for (id, token) in state.tokens.iter() {
         require_timer(state, token.expires_at_ms, Timer::Token(*id), checker);
     }
@@ -154,6 +159,8 @@ fn has_backoff_timer(
         | Timer::ReservationReview
         | Timer::SpendingReview
         | Timer::RanksFrozen(_)
+        | Timer::Expiry(_)
+        | Timer::LateReplica(_)
         | Timer::MissingPaths => false,
     })
 }

@@ -53,7 +53,7 @@ impl Oracle<'_> {
             .iter()
             .filter(|(_, allocation)| self.counts_against(allocation.job, key))
         {
-            usage.task_count += 1;
+            usage.task_count += u64::from(allocation.holds_resources());
             for assignment in &allocation.assignments {
                 add_usage(&mut usage, &assignment.amounts, assignment.gpus.total_parts());
             }

@@ -89,8 +89,8 @@ impl<'a> Oracle<'a> {
         if assumption == Assumption::EmptyCluster {
             return free;
         }
-        for (allocation_id, ()) in node.allocations.iter() {
-            let assignments = &self.state.allocations[*allocation_id].assignments;
+        for allocation_id in self.state.resource_holders_on(id) {
+            let assignments = &self.state.allocations[allocation_id].assignments;
             for assignment in assignments.iter().filter(|assignment| assignment.node == id) {
                 free.subtract(&assignment.amounts, &assignment.gpus);
             }

@@ -16,6 +16,7 @@ planted! {
     "checkpoints_fenced": detects_checkpoint_of_replaced_attempt,
     "exit_status_accurate": detects_success_without_a_real_exit,
     "stopped_attempt_not_successful": detects_success_after_a_peer_was_stopped,
+    "outputs_copied_before_success": detects_success_without_a_copy,
     "retries_within_budget": detects_retry_beyond_the_budget,
     "retries_within_budget": detects_final_failure_with_retries_remaining,
     "retries_within_budget": detects_free_retry_after_growth_when_an_old_node_fails_first,
@@ -105,6 +106,14 @@ fn detects_success_after_a_peer_was_stopped() -> MaybeViolation {
     observe_successful_exit(checkers)
 }
 
+fn detects_success_without_a_copy() -> MaybeViolation {
+    let mut checkers = Checkers::with_leader();
+    if let Some(job_truth) = checkers.truth.jobs.get_mut(&JobId(1)) {
+        job_truth.compiled.require_capability(capability::SAVE);
+    }
+    observe_successful_exit(checkers)
+}
+
 #[test]
 fn accepts_success_after_a_real_exit() {
     assert_eq!(observe_successful_exit(Checkers::with_leader()), None);
@@ -120,7 +129,7 @@ fn observe_successful_exit(mut checkers: Checkers) -> MaybeViolation {
     let Execution { machine_index, assignment, .. } = first_execution();
     checkers.truth.record_end(machine_index, assignment, Some(exit));
     let events = vec![granted_event(1), attempt_ended_event(1, ExitCause::Exited(0))];
-    checkers.observe_events(events, &State::default())
+    checkers.observe_events(events, &State { feature_level: FEATURE_LEVEL_MAX, ..State::default() })
 }
 
 fn detects_gang_blamed_for_a_lost_node() -> MaybeViolation {

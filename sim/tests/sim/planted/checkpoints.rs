@@ -28,6 +28,8 @@ fn safe_checkpoint(copy_count: usize) -> (State, Checkers) {
         holders: vec![NodeId(0), NodeId(1)],
         replica_target: None,
         skips_replica: false,
+        replica_due_at_ms: None,
+        late_replica_count: None,
         durable: None,
     };
     let report = ReportedCheckpoint {

@@ -300,6 +300,10 @@ impl Api {
             remarks.extend(drains.into_iter().map(remark::note));
         }
         remarks.extend(saving::still_saving_note(state, job, status).map(remark::note));
+        let reasons =
+            self.reported_entries(state, status, |facts| facts.preparing, |it| it.allocation_id);
+        let copy_waits = saving::copy_waits(state, status, &reasons);
+        remarks.extend(copy_waits.into_iter().map(remark::warning));
         let findings = self.read_findings(state, (id, task, status.attempt)).await;
         remarks.extend(self.warnings_from_findings((id, job), (task, status), &findings).await);
         remarks

@@ -1,8 +1,9 @@
-//! The remark in `yard why` about the nodes that are still saving an attempt's data.
+//! The remarks in `yard why` about the nodes that are still saving or copying an attempt's data.
 
 use yard_common::state::AssignmentState;
 use yard_convert::node_name;
 use yard_core::state::{Job, State, TaskStatus};
+use yard_proto::v1;
 
 /// The remark names at most this many nodes.
 const NODES_MAX: usize = 8;
@@ -13,10 +14,34 @@ pub(super) fn still_saving_note(state: &State, job: &Job, status: &TaskStatus) -
     if !allocation.saves_results.unwrap_or_else(|| job.compiled.saves_results()) {
         return None;
     }
-    let assignments = allocation.assignments.iter();
+    let assignments = allocation.assignments.iter().filter(|assignment| !assignment.awaits_copy());
     let saving = assignments.filter(|assignment| assignment.state == AssignmentState::Exited);
     let names: Vec<_> = saving.map(|assignment| node_name(state, assignment.node)).collect();
     still_saving_remark(&names)
+}
+
+/// One remark for each node on which the outputs of a task's current attempt wait for their second
+/// copy. `reasons` are the nodes' reports about that attempt.
+pub(super) fn copy_waits(
+    state: &State,
+    status: &TaskStatus,
+    reasons: &[v1::PreparingStep],
+) -> Vec<String> {
+    let Some(allocation) = status.phase.allocation().and_then(|id| state.allocations.get(id))
+    else {
+        return Vec::new();
+    };
+    let resources = if allocation.holds_resources() { "" } else { ", and holds no resources" };
+    let waiting = allocation.assignments.iter().filter(|assignment| assignment.awaits_copy());
+    let describe = |node: String| {
+        let reason = reasons.iter().find(|reason| reason.node == node);
+        let reason = reason.map_or(String::new(), |reason| format!(": {}", reason.step));
+        format!(
+            "the ranks on {node} have exited; the attempt waits until their outputs have a second \
+             copy{resources}{reason}"
+        )
+    };
+    waiting.take(NODES_MAX).map(|assignment| describe(node_name(state, assignment.node))).collect()
 }
 
 /// The remark about `nodes`, whose ranks have exited but whose data is not saved yet. `None` if

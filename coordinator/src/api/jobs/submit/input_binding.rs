@@ -3,7 +3,7 @@
 //! An input such as `train:model` names the output `model` of the job `train`, which is the input's
 //! *producer*. Binding resolves the producer's name to its id, adds a dependency on the producer,
 //! and rejects an input that could never be provided. The jobs that `checkpoint.from` and
-//! `batch.from` name are bound in the same way.
+//! `batch.from` name are bound in the same way. An input of named data is bound to a version.
 
 use crate::api::Api;
 use crate::api::auth::ApiCaller;
@@ -16,6 +16,7 @@ use tonic::Code;
 use yard_common::ErrorCode;
 use yard_common::id::{JobId, TaskId, WorkspaceId};
 use yard_common::spec::batch::Batch;
+use yard_common::spec::named_data::DataRef;
 use yard_common::spec::policy::After;
 use yard_common::spec::producer::{Producer, ProducerJob, split_output_and_path};
 use yard_common::spec::storage::Input;
@@ -38,7 +39,7 @@ pub(crate) enum SubmissionKind<'a> {
 }
 
 impl Api {
-    /// The spec with its inputs bound, or `None` if nothing in it refers to a job.
+    /// The spec with its inputs bound, or `None` if nothing in it refers to a job or to data.
     pub(crate) async fn bind_inputs(
         &self,
         caller: &ApiCaller,
@@ -46,7 +47,7 @@ impl Api {
         submission: SubmissionKind<'_>,
     ) -> Result<Option<JobSpec>, Refusal> {
         let may_refer_to_job = |input: &Input| {
-            let path = input.path.as_str();
+            let path = input.path_text();
             let is_mounted = spec.mounts.iter().any(|mount| mount.covers(path));
             let (first_component, _) = split_output_and_path(path);
             input.job.is_some() || (first_component.contains(':') && !is_mounted)
@@ -57,8 +58,8 @@ impl Api {
         // the earlier results are ordinary files, which the job reads as its user.
         let batch =
             spec.batch.as_ref().filter(|batch| batch.is_managed() && !batch.from.is_empty());
-        if !has_checkpoint_source && batch.is_none() && !spec.inputs.values().any(may_refer_to_job)
-        {
+        let needs_binding = |input: &Input| input.data.is_some() || may_refer_to_job(input);
+        if !has_checkpoint_source && batch.is_none() && !spec.inputs.values().any(needs_binding) {
             return Ok(None);
         }
         // Use a fresh view: in a stale one, a name could resolve to an older job.
@@ -79,36 +80,29 @@ impl Api {
             None => Default::default(),
         };
         let mut fields: JobFields = (**spec).clone();
-        for (input_name, input) in
-            fields.inputs.iter_mut().filter(|(_, input)| may_refer_to_job(input))
-        {
-            let (first_component, _) = split_output_and_path(input.path.as_str());
+        let binder = |field| InputBinder { view: &view, workspace, submitted_job_id, field };
+        for (input_name, input) in fields.inputs.iter_mut().filter(|it| needs_binding(it.1)) {
+            let (first_component, _) = split_output_and_path(input.path_text());
             // An uploaded file with a colon in its name is not a reference to a job.
             let is_uploaded = code_manifest
                 .entries()
                 .iter()
                 .any(|entry| entry.path == first_component.as_bytes());
-            if input.job.is_some() || !is_uploaded {
-                let binder = InputBinder {
-                    view: &view,
-                    workspace,
-                    submitted_job_id,
-                    field: format!("inputs.{input_name}"),
-                };
+            let binder = binder(format!("inputs.{input_name}"));
+            if let Some(data) = &mut input.data {
+                binder.bind_data(data)?;
+            } else if input.job.is_some() || !is_uploaded {
                 binder.bind_input(input, &mut fields.after)?;
             }
         }
         if let Some(source) = fields.checkpoint.as_mut().and_then(|settings| settings.from.as_mut())
         {
-            let field = "checkpoint.from".into();
-            let binder = InputBinder { view: &view, workspace, submitted_job_id, field };
             let is_array = spec.array.is_some() || spec.sweep.is_some();
+            let binder = binder("checkpoint.from".into());
             binder.bind_checkpoint_source(source, is_array, &mut fields.after)?;
         }
         if let Some(batch) = batch {
-            let field = "batch.from".into();
-            let binder = InputBinder { view: &view, workspace, submitted_job_id, field };
-            binder.bind_earlier_batch_jobs(batch, &mut fields.after)?;
+            binder("batch.from".into()).bind_earlier_batch_jobs(batch, &mut fields.after)?;
         }
         JobSpec::from_fields(&fields).map(Some).map_err(|problems| Refusal::from(&problems))
     }
@@ -155,6 +149,32 @@ struct InputBinder<'a> {
 }
 
 impl InputBinder<'_> {
+    /// Pins the newest version of named data, unless `data` has a version. A job that exists
+    /// already keeps its version.
+    fn bind_data(&self, data: &mut DataRef) -> Result<(), Refusal> {
+        let (state, name) = (&self.view.state, data.name.as_str());
+        let submitted_job = self.submitted_job_id.and_then(|id| state.jobs.get(id));
+        let pins = submitted_job.iter().flat_map(|job| job.compiled.pinned_data.iter().flatten());
+        let pinned_number = pins.filter(|pin| *pin.name == *name).map(|pin| pin.number).max();
+        let find = |number| state.data.get(self.workspace, name, number).map(|(number, _)| number);
+        let problem = match (find(data.version.or(pinned_number)), find(None)) {
+            (Some(number), _) => {
+                data.version = Some(number);
+                return Ok(());
+            }
+            (None, Some(newest)) => format!(
+                "{name} has no version {}; the newest is {newest}, and `yard data show {name}` \
+                 lists the others",
+                data.version.or(pinned_number).unwrap_or_default()
+            ),
+            (None, None) => format!(
+                "this workspace has no data named {name}; `yard data ls` lists the names, and \
+                 `yard data put {name} PATH` uploads it"
+            ),
+        };
+        Err(self.invalid_input_error(&problem))
+    }
+
     /// Replaces the job reference in `input` with an id, and adds that job to the dependencies.
     fn bind_input(&self, input: &mut Input, dependencies: &mut After) -> Result<(), Refusal> {
         let Some((producer, path)) = input.producer() else {
@@ -164,7 +184,7 @@ impl InputBinder<'_> {
             return Err(self.invalid_input_error(&format!(
                 "{} is not among the job's files; an input is an absolute path, a path on a mount \
                  or in code, or JOB:OUTPUT such as train:model or sweep[3]:model",
-                input.path
+                input.path_text()
             )));
         };
         if input.cache {
@@ -200,7 +220,7 @@ impl InputBinder<'_> {
         }
         let path: AnyPath =
             path.parse().map_err(|_| self.invalid_input_error("the path is not valid"))?;
-        input.path = path;
+        input.path = Some(path);
         input.job = Some(Producer { job: ProducerJob::Id(id), ..producer });
         Ok(())
     }

@@ -27,6 +27,9 @@ pub(super) fn check_newest_fields_are_supported(
 ) -> Result<(), Refusal> {
     let allows_failed_items = spec.batch.as_ref().is_some_and(|it| it.max_failed_items.get() > 0);
     let fields = [
+        ("inputs.*.data", spec.inputs.values().any(|input| input.data.is_some())),
+        ("outputs.*.keep", spec.outputs.0.keys().any(|id| spec.outputs.keep(id).is_some())),
+        ("checkpoint.keep_for", spec.checkpoint.as_ref().is_some_and(|it| it.keep_for.is_some())),
         ("skip_checks", !spec.skip_checks.is_empty()),
         ("retry_of", spec.retry_of.is_some()),
         ("batch.max_failed_items", allows_failed_items),
