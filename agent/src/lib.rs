@@ -33,7 +33,7 @@
 //! - `peers` connects the shims of a gang across nodes (docs/adr/launch.md), passes code, image
 //!   layers and checkpoints from node to node (docs/adr/software.md), and polls the node's
 //!   arbiters.
-//! - `code_cache` caches the code of jobs.
+//! - `trees` downloads and caches the code and the inputs of jobs.
 //! - `checkpoint_store`: the archives of managed checkpoints on the node's disk.
 //! - [`cloud`] handles the maintenance notices of the cloud provider (docs/adr/failures.md).
 //! - [`setup`] runs the pool's setup script before the node accepts jobs (docs/adr/agent.md).
@@ -56,7 +56,6 @@ mod checkpoint_store;
 mod checkpoints;
 pub mod cloud;
 mod cluster;
-mod code_cache;
 mod connection_check;
 pub mod driver;
 mod fatal;
@@ -78,6 +77,7 @@ mod shutdown;
 pub mod simulated;
 mod staging;
 mod subprograms;
+mod trees;
 mod uncopied_outputs;
 mod volume_health;
 

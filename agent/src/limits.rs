@@ -111,10 +111,10 @@ pub const LOG_TAIL_SCAN_BYTES_MAX: u64 = 16 * 1024 * 1024;
 
 // --- Code ------------------------------------------------------------------------------------
 
-/// Bytes of code that a node caches for later jobs; the least recently used is evicted first.
-pub const CODE_CACHE_BYTES_MAX: u64 = 10 << 30;
-/// Concurrent downloads of code that an agent serves to other nodes; further nodes use a
-/// coordinator. The limit for image blobs is this number times [`CONCURRENT_IMAGE_LAYERS_MAX`].
+/// Segments of code and inputs that a node reads ahead for its own jobs, each of up to 8 MiB.
+pub const SEGMENTS_IN_MEMORY_MAX: usize = 32;
+/// Nodes that download an image from this one concurrently. The limit for blobs is this number
+/// times [`CONCURRENT_IMAGE_LAYERS_MAX`].
 pub const PEER_DOWNLOADS_MAX: usize = 8;
 
 // --- Health ----------------------------------------------------------------------------------
@@ -166,9 +166,6 @@ pub const METADATA_BYTES_MAX: usize = 1 << 20;
 
 // --- Outputs ---------------------------------------------------------------------------------
 
-/// How long a node keeps undeclared files from a working directory, in milliseconds: 3 days, or
-/// `logs.keep` if that is shorter.
-pub const UNDECLARED_OUTPUT_RETENTION_MS: u64 = 3 * 24 * 3_600 * 1_000;
 /// Bytes of a note about an output; longer notes are truncated.
 pub const OUTPUT_NOTE_BYTES_MAX: usize = 500;
 
@@ -221,11 +218,9 @@ pub const SAMPLE_ROUNDS_MAX: usize = 32;
 
 // --- Managed checkpoints and the bucket ------------------------------------------------------
 
-/// Chunks of checkpoints and inputs that other nodes download from this one concurrently. Further
-/// nodes use another copy, or try again.
+/// Chunks of checkpoints, code and inputs that other nodes download from this one concurrently.
+/// Further nodes use another copy, or try again.
 pub const PEER_CHECKPOINT_DOWNLOADS_MAX: usize = 128;
-/// Files of other jobs' outputs that one assignment keeps open for the next node of its gang.
-pub const SHARED_INPUT_FILES_MAX: usize = 128;
 /// Chunks of checkpoints that this node downloads concurrently, for all its jobs.
 pub const CHUNK_DOWNLOADS_MAX: usize = 64;
 /// The fewest and the most chunks of 16 MiB that a node uploads to the cluster's bucket

@@ -5,7 +5,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::ops::Range;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use yard_common::limits::SNAPSHOT_METADATA_PREFIX;
 use yard_runtime::archive::{CHUNK_BYTES, ContentId, Entry, EntryKind, Manifest, ManifestError};
 use yard_runtime::digest::Hash;
@@ -21,6 +21,17 @@ pub(crate) struct CheckpointTree {
     chunk_hashes: HashMap<Hash, Vec<Hash>>,
     /// The paths that several parts have in different versions.
     conflicts: BTreeSet<Vec<u8>>,
+    archive: OnceLock<Option<Arc<MergedArchive>>>,
+}
+
+/// A checkpoint as one archive, which is stored nowhere: its contents are ranges of the parts.
+pub(crate) struct MergedArchive {
+    pub(crate) manifest_hash: Hash,
+    /// The header and the manifest.
+    pub(crate) prefix: Bytes,
+    /// Each content that is not empty, with its offset in this archive.
+    pub(crate) contents: Vec<(u64, ArchivedFile)>,
+    pub(crate) len: u64,
 }
 
 /// The location of a file's data.
@@ -85,7 +96,38 @@ impl CheckpointTree {
         }
         let entries = kinds_by_path.into_iter().map(|(path, kind)| Entry { path, kind });
         let manifest = Manifest::new(entries.collect())?;
-        Ok(CheckpointTree { part_hashes, manifest, files_by_hash, chunk_hashes, conflicts })
+        let archive = OnceLock::new();
+        Ok(CheckpointTree {
+            part_hashes,
+            manifest,
+            files_by_hash,
+            chunk_hashes,
+            conflicts,
+            archive,
+        })
+    }
+
+    /// The checkpoint as one archive; `None` if no part has one of the contents. The first call
+    /// blocks.
+    pub(crate) fn archive(&self) -> Option<Arc<MergedArchive>> {
+        let build = || {
+            let (mut chunk_hashes, mut files) = (HashMap::new(), Vec::new());
+            for content in self.manifest.contents().into_iter().filter(|it| it.len > 0) {
+                let file = *self.files_by_hash.get(&content.sha256)?;
+                chunk_hashes.insert(content, self.chunk_hashes(&file).to_vec());
+                files.push(file);
+            }
+            let manifest = self.manifest.clone().with_chunk_hashes(&chunk_hashes).to_bytes();
+            let prefix = Bytes::from(Manifest::stream_prefix(&manifest));
+            let (mut contents, mut len) = (Vec::new(), prefix.len() as u64);
+            for file in files {
+                contents.push((len, file));
+                len = len.checked_add(file.content.len)?;
+            }
+            let manifest_hash = Manifest::hash_of(&manifest);
+            Some(Arc::new(MergedArchive { manifest_hash, prefix, contents, len }))
+        };
+        self.archive.get_or_init(build).clone()
     }
 
     /// The location of a file; `None` unless `path` is a regular file.

@@ -58,6 +58,8 @@ pub(crate) const FLIGHT_RECORDER_ENTRIES_MAX: usize = 1_024;
 /// The minimum size of a cache entry that is reported to the leader. Fetching a smaller one takes a
 /// second or two at most, so its location does not matter for scheduling.
 pub(crate) const LOCALITY_BYTES_MIN: u64 = 64 << 20;
+/// The most cached trees of code and inputs. Each costs time in every scan of the cache.
+pub(crate) const CACHED_TREES_MAX: usize = 10_000;
 
 const _: () = assert!(SHIM_MESSAGE_BYTES_MAX < SHIM_SEND_QUEUE_BYTES_MAX);
 

@@ -53,7 +53,7 @@ pub const ATTEMPT_LOGS: Layout = &[TreeWith(
 pub const UNFLUSHED_LOGS: Layout = &[File("#.#.#.#-#")];
 /// `receipts`.
 pub const RECEIPTS: Layout = &[File("#.#.#")];
-/// `trees`: a directory for each boot. Older agents stored the bundles directly in `trees`.
+/// `trees`, in which agents up to 0.26.0 cached code.
 pub const CODE_BUNDLES: Layout = &[Tree("<32>"), File("<64> | <64>.<16>.part")];
 /// The archives in `checkpoints`.
 pub const CHECKPOINT_ARCHIVE_NAMES: &str = "<64> | new-<16>-<16> | partial-<64>";
@@ -61,7 +61,7 @@ pub const CHECKPOINT_ARCHIVE_NAMES: &str = "<64> | new-<16>-<16> | partial-<64>"
 pub const CHECKPOINT_DIRECTORY_NAMES: &str = "new-<16>-<16> | restore-#-#-#";
 /// `cache`: a directory for each kind of entry.
 pub const CACHE: Layout =
-    &[Directory("packages | inputs | public | images | libraries | trash", CACHE_KIND)];
+    &[Directory("packages | inputs | public | images | libraries | trees | trash", CACHE_KIND)];
 /// The directory of one kind of cache entries: a directory for each account.
 pub const CACHE_KIND: Layout = &[Directory("#", CACHE_ENTRIES)];
 /// An account's cache entries of one kind.

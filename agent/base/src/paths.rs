@@ -12,9 +12,8 @@
 //!   receipts/      attempts whose outputs and logs are completely copied to the coordinators
 //!   metrics/       metrics that no coordinator has stored yet, see `metric_spool`
 //!   bin/           a link named `yard`, for the `PATH` of jobs
-//!   trees/         downloaded code bundles
 //!   checkpoints/   the archives of managed checkpoints
-//!   cache/         packages, copies of inputs and image layers, see `cache`
+//!   cache/         code, packages, inputs and image layers, see `cache`
 //!   locality/      the locality keys of the cache entries
 //!   images/        resolved image references and the list to preload, see `yard_agent_images`
 //!   setup/         files written by runs of the pool's setup script
@@ -144,7 +143,7 @@ impl Paths {
         self.root.join("trash")
     }
 
-    /// The directory of downloaded code bundles.
+    /// The directory in which agents up to 0.26.0 cached code.
     #[must_use]
     pub fn code_bundles(&self) -> PathBuf {
         self.root.join("trees")

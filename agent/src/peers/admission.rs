@@ -4,8 +4,8 @@
 //! root has a *gang link*, a connection to its parent. This node accepts a link only from one of
 //! its children.
 //!
-//! Nodes also fetch code bundles from each other. A bundle is served under a random, unguessable
-//! name, to any node that knows that name.
+//! Nodes also fetch code and inputs from each other. Each is served under an unguessable name, to
+//! any node that knows that name.
 
 use thiserror::Error;
 use yard_agent_shim::gang_tree::parent_node_rank;
@@ -30,9 +30,8 @@ pub(super) enum PeerAuthError {
     NotAChild { node_rank: u32, own_node_rank: u32 },
 }
 
-/// Returns the id of the calling node. No further authorization is needed to read a code bundle
-/// whose random name the caller knows: coordinators reveal that name only to the nodes that they
-/// direct to the bundle.
+/// Returns the id of the calling node. No further authorization is needed to read a tree whose
+/// secret name the caller knows: coordinators reveal that name only to nodes that need the tree.
 pub(super) fn authenticate_node(
     caller: &CertificateInfo,
     now_wall_ms: u64,

@@ -1,6 +1,6 @@
-//! Transfers *content* between nodes, as a stream of *pieces*. Content is a code bundle, an image
-//! blob or a part of a managed checkpoint. An agent fetches content from other agents, and serves
-//! content to them. It serves bundles and blobs even while it is still downloading them.
+//! Transfers *content* between nodes, as a stream of *pieces*. Content is a segment of a tree, an
+//! image blob or a part of a managed checkpoint. An agent fetches content from other agents, and
+//! serves content to them. It serves segments and blobs even while it is still downloading them.
 
 use super::link::host_and_port;
 use crate::cluster::link::describe_status;
@@ -13,9 +13,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use thiserror::Error;
 use tokio::io::BufReader;
-use tokio::sync::{OwnedSemaphorePermit, mpsc};
+use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::timeout;
-use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::Channel;
 use tonic::{Code, Response, Status, Streaming};
 use yard_agent_base::download::{DownloadProgress, SharedDownload};
@@ -23,11 +22,9 @@ use yard_common::id::NodeId;
 use yard_common::limits::LOG_READ_BYTES_MAX;
 use yard_proto::internal::peer_service_client::PeerServiceClient;
 use yard_proto::internal::{
-    ContentPiece, ContentSource, FetchBlobRequest, FetchInputChunkRequest, FetchRequest,
-    InputPiece, ReadCheckpointPartRequest,
+    ContentPiece, ContentSource, FetchBlobRequest, FetchSegmentRequest, ReadCheckpointPartRequest,
 };
 use yard_runtime::identity::Principal;
-use yard_runtime::shutdown::CancellationToken;
 use yard_runtime::tls::{ClientTls, ExpectedServer, channel_over, dial_tcp};
 
 /// How long the other node may take to accept the connection. It is short, because the content can
@@ -41,9 +38,9 @@ const PIECE_BYTES_MAX: usize = LOG_READ_BYTES_MAX;
 /// rustls reads 4 KiB at a time, which would cost more in system calls than this buffer in copies.
 const SOCKET_BUFFER_BYTES: usize = 128 * 1024;
 /// How many pieces may be queued for the fetching node.
-pub(super) const READ_AHEAD_PIECES: usize = 2;
+pub(crate) const READ_AHEAD_PIECES: usize = 2;
 /// How often an empty piece is sent while no new data is available.
-pub(super) const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
+pub(crate) const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Why content cannot be fetched from another node.
 #[derive(Debug, Error)]
@@ -61,21 +58,6 @@ pub(crate) enum FetchError {
     /// respond.
     #[error("{0}")]
     CallFailed(String),
-}
-
-/// Fetches a code bundle, starting at `offset`, from the node that a coordinator has named as its
-/// source.
-pub(crate) async fn fetch_code(
-    tls: &Arc<ClientTls>,
-    source: &ContentSource,
-    offset: u64,
-) -> Result<Streaming<ContentPiece>, FetchError> {
-    // The source serves the bundle under a random name, and knowing that name authorizes the
-    // download.
-    let request = FetchRequest { serving_name: source.serving_name.clone(), offset };
-    PeerConnection::new(tls, source)?
-        .open_stream(|mut client| async move { client.fetch(request).await })
-        .await
 }
 
 /// Fetches an image blob from another node of the gang.
@@ -124,12 +106,12 @@ impl PeerConnection {
             .await
     }
 
-    /// Fetches a chunk of another job's output from the previous node of the gang.
-    pub(crate) async fn fetch_input_chunk(
+    /// Fetches a segment of a job's code or input.
+    pub(crate) async fn fetch_segment(
         &self,
-        request: FetchInputChunkRequest,
-    ) -> Result<Streaming<InputPiece>, FetchError> {
-        self.open_stream(|mut client| async move { client.fetch_input_chunk(request).await }).await
+        request: FetchSegmentRequest,
+    ) -> Result<Streaming<ContentPiece>, FetchError> {
+        self.open_stream(|mut client| async move { client.fetch_segment(request).await }).await
     }
 
     async fn open_stream<T, F: Future<Output = Result<Response<Streaming<T>>, Status>>>(
@@ -164,30 +146,6 @@ pub(super) struct ContentSender {
 }
 
 impl ContentSender {
-    /// Streams the content from `offset`, until it is complete or `stop` is cancelled.
-    pub(super) fn into_stream(
-        mut self,
-        stop: CancellationToken,
-    ) -> ReceiverStream<Result<ContentPiece, Status>> {
-        let (piece_tx, piece_rx) = mpsc::channel(READ_AHEAD_PIECES);
-        let send_pieces = async move {
-            while let Some(piece) = self.next_piece().await {
-                let is_error = piece.is_err();
-                // The fetching node may have disconnected.
-                if piece_tx.send(piece).await.is_err() || is_error {
-                    return;
-                }
-            }
-        };
-        tokio::spawn(async move {
-            tokio::select! {
-                () = stop.cancelled() => {}
-                () = send_pieces => {}
-            }
-        });
-        ReceiverStream::new(piece_rx)
-    }
-
     /// Returns the next piece, an empty one as a keepalive, or `None` at the end.
     pub(super) async fn next_piece(&mut self) -> Option<Result<ContentPiece, Status>> {
         loop {
@@ -199,7 +157,7 @@ impl ContentSender {
                     Err(error) => return Some(Err(Status::unavailable(error.to_string()))),
                 };
                 self.offset += data.len() as u64;
-                return Some(Ok(ContentPiece { data, size_bytes: total_bytes, source: None }));
+                return Some(Ok(ContentPiece { data, size_bytes: total_bytes }));
             }
             // The size is 0 until it is known.
             if total_bytes > 0 && self.offset >= total_bytes {

@@ -2,19 +2,17 @@
 
 use super::admission::{authenticate_node, authorize_link};
 use super::blobs::BlobRequest;
-use super::fetch::ContentSender;
-use super::inputs::{ChunkRequest, SharedInputs};
 use super::{
     Arbiter, SHIM_POLL_INTERVAL, SHIM_START_TIMEOUT, connect_to_starting_shim, read_shim_input,
     send_to_shim,
 };
 use crate::checkpoint_store::ArchiveStore;
-use crate::code_cache::CodeCache;
 use crate::limits::PEER_CHECKPOINT_DOWNLOADS_MAX;
 use crate::limits::{
     CONCURRENT_IMAGE_LAYERS_MAX, PEER_DOWNLOADS_MAX, STREAM_QUEUE_LEN_MAX,
     STREAMS_PER_CONNECTION_MAX,
 };
+use crate::trees::NodeTrees;
 use std::io;
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -41,10 +39,8 @@ use yard_core::lease::VouchQuery;
 use yard_proto::internal::ReadCheckpointPartRequest;
 use yard_proto::internal::peer_service_server::{PeerService, PeerServiceServer};
 use yard_proto::internal::{
-    ContentPiece, FetchBlobRequest, FetchInputChunkRequest, FetchRequest, InputPiece, TunnelChunk,
-    VouchRequest, VouchResponse,
+    ContentPiece, FetchBlobRequest, FetchSegmentRequest, TunnelChunk, VouchRequest, VouchResponse,
 };
-use yard_runtime::digest::Hash;
 use yard_runtime::identity::{CertificateInfo, Identity, Principal};
 use yard_runtime::shutdown::CancellationToken;
 use yard_runtime::tls::{
@@ -63,10 +59,9 @@ pub(crate) struct PeerListener {
 
 /// The stores from which other nodes download.
 pub(crate) struct ServedContent {
-    pub(crate) code_cache: Arc<CodeCache>,
     pub(crate) images: Arc<ImageManager>,
     pub(crate) checkpoints: Arc<ArchiveStore>,
-    pub(crate) inputs: Arc<SharedInputs>,
+    pub(crate) trees: Arc<NodeTrees>,
 }
 
 /// Why the agent cannot listen.
@@ -107,19 +102,16 @@ impl PeerListener {
         stop: CancellationToken,
     ) {
         let PeerListener { incoming, tls } = self;
-        let ServedContent { code_cache, images, checkpoints, inputs } = content;
-        let code_download_permits = Arc::new(Semaphore::new(PEER_DOWNLOADS_MAX));
+        let ServedContent { images, checkpoints, trees } = content;
         let blob_download_permits =
             Arc::new(Semaphore::new(PEER_DOWNLOADS_MAX * CONCURRENT_IMAGE_LAYERS_MAX));
         let service = PeerServer {
             paths,
-            code_cache,
             images,
             checkpoints,
-            inputs,
+            trees,
             chunk_download_permits: Arc::new(Semaphore::new(PEER_CHECKPOINT_DOWNLOADS_MAX)),
             arbiter,
-            code_download_permits,
             blob_download_permits,
             stop: stop.clone(),
         };
@@ -160,21 +152,17 @@ async fn reload_certificates(
     std::future::pending().await
 }
 
-/// The gRPC service: accepts *gang links*, the connections between the shims of a gang, serves code
-/// bundles, image blobs, checkpoints and inputs, and answers as an arbiter.
+/// The gRPC service: accepts *gang links*, the connections between the shims of a gang, serves
+/// code, image blobs, checkpoints and inputs, and answers as an arbiter.
 struct PeerServer {
     paths: Paths,
-    code_cache: Arc<CodeCache>,
     images: Arc<ImageManager>,
     checkpoints: Arc<ArchiveStore>,
-    inputs: Arc<SharedInputs>,
+    trees: Arc<NodeTrees>,
     arbiter: Arbiter,
-    /// Limits the concurrent downloads of chunks of checkpoints and inputs from this node.
+    /// Limits the concurrent downloads of chunks of checkpoints, code and inputs from this node.
     chunk_download_permits: Arc<Semaphore>,
-    /// Limits the concurrent downloads of code bundles from this node.
-    code_download_permits: Arc<Semaphore>,
-    /// Limits the concurrent downloads of image blobs from this node. There are more permits than
-    /// for code bundles, because one peer downloads several blobs at a time.
+    /// Limits the concurrent downloads of image blobs from this node.
     blob_download_permits: Arc<Semaphore>,
     stop: CancellationToken,
 }
@@ -242,35 +230,10 @@ fn authenticate_request<T>(request: &Request<T>) -> Result<NodeId, Status> {
 #[tonic::async_trait]
 impl PeerService for PeerServer {
     type LinkStream = Pin<Box<dyn Stream<Item = Result<TunnelChunk, Status>> + Send>>;
-    type FetchStream = ReceiverStream<Result<ContentPiece, Status>>;
-    type FetchBlobStream = Self::FetchStream;
-    type FetchInputChunkStream = ReceiverStream<Result<InputPiece, Status>>;
+    type FetchBlobStream = ReceiverStream<Result<ContentPiece, Status>>;
+    type FetchSegmentStream = Self::FetchBlobStream;
     type FetchCheckpointPartStream =
         Pin<Box<dyn Stream<Item = Result<ContentPiece, Status>> + Send>>;
-
-    async fn fetch(
-        &self,
-        request: Request<FetchRequest>,
-    ) -> Result<Response<Self::FetchStream>, Status> {
-        let caller_id = authenticate_request(&request)?;
-        // The caller identifies the bundle by its *serving name*: a random secret that has the size
-        // of a hash.
-        let FetchRequest { serving_name, offset } = request.into_inner();
-        let serving_name = Hash::try_from(serving_name.as_ref())
-            .map_err(|_| Status::invalid_argument("a content hash must be 32 bytes long"))?;
-        let content = self
-            .code_cache
-            .open_for_peer(serving_name)
-            .ok_or_else(|| Status::not_found("the content is not on this node"))?;
-        let sender = ContentSender {
-            content,
-            offset,
-            _permit: acquire_permit(&self.code_download_permits)?,
-        };
-        // Do not log the serving name: any node that knows it can read the code bundle.
-        tracing::debug!(node = %caller_id, offset, "serving content to another node");
-        Ok(Response::new(sender.into_stream(self.stop.clone())))
-    }
 
     async fn fetch_blob(
         &self,
@@ -306,24 +269,13 @@ impl PeerService for PeerServer {
         Ok(Response::new(Box::pin(pieces.map(hold_permit))))
     }
 
-    async fn fetch_input_chunk(
+    async fn fetch_segment(
         &self,
-        request: Request<FetchInputChunkRequest>,
-    ) -> Result<Response<Self::FetchInputChunkStream>, Status> {
-        let caller = authenticate_request(&request)?;
-        let FetchInputChunkRequest { allocation_id, group_index, file_key, offset } =
-            request.into_inner();
-        let assignment = assignment_id(allocation_id, group_index)?;
-        let request = ChunkRequest {
-            shared_inputs: Arc::clone(&self.inputs),
-            caller,
-            assignment,
-            shim_dir: self.paths.shim_dir(assignment),
-            file_key: Hash::try_from(&*file_key)
-                .map_err(|_| Status::invalid_argument("a key must be 32 bytes long"))?,
-            offset,
-        };
-        Ok(Response::new(request.into_stream(acquire_permit(&self.chunk_download_permits)?)))
+        request: Request<FetchSegmentRequest>,
+    ) -> Result<Response<Self::FetchSegmentStream>, Status> {
+        authenticate_request(&request)?;
+        let permit = acquire_permit(&self.chunk_download_permits)?;
+        Ok(Response::new(self.trees.serve(request.into_inner(), permit)?))
     }
 
     async fn vouch(

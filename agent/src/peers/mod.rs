@@ -1,9 +1,9 @@
 //! Communication between agents:
 //!
 //! - *Gang links* carry the messages between the shims of a gang.
-//! - Code bundles and image blobs that many nodes need pass from node to node ([`mod@fetch`]).
+//! - Image blobs that many nodes need pass from node to node ([`mod@fetch`]).
 //! - Nodes fetch the parts of managed checkpoints from each other ([`mod@fetch`]).
-//! - Large outputs of other jobs pass along a gang ([`inputs`]).
+//! - Nodes fetch the segments of code and inputs from each other ([`crate::trees`]).
 //! - A node without a lease asks other nodes whether they have none either ([`arbiters`]).
 //!
 //! Every agent listens on one TLS port. The nodes of a gang form a tree
@@ -19,15 +19,15 @@ mod admission;
 mod arbiters;
 mod blobs;
 mod fetch;
-mod inputs;
 mod link;
 mod listener;
 #[cfg(test)]
 mod tests;
 
 pub(crate) use arbiters::{Arbiter, poll_arbiters};
-pub(crate) use fetch::{FetchError, PeerConnection, fetch_blob, fetch_code};
-pub(crate) use inputs::{InputShare, SharedInputs};
+pub(crate) use fetch::{
+    FetchError, KEEPALIVE_INTERVAL, PeerConnection, READ_AHEAD_PIECES, fetch_blob,
+};
 pub(crate) use listener::{PeerListener, ServedContent};
 
 use crate::cluster::roster::Roster;

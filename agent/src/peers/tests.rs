@@ -2,19 +2,16 @@
 
 use super::admission::{PeerAuthError, authorize_link};
 use super::link::ParentNode;
-use super::{Arbiter, GangLinks, PeerListener, fetch_code};
+use super::{Arbiter, GangLinks, PeerConnection, PeerListener};
 use crate::cluster::roster::Roster;
-use crate::code_cache::CodeCache;
-use crate::limits::PEER_DOWNLOADS_MAX;
+use crate::trees::NodeTrees;
 use std::net::Ipv4Addr;
-use std::os::unix::fs::FileExt;
 use std::os::unix::net::UnixListener;
-use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::{mpsc, watch};
+use yard_agent_base::cache::{CacheManager, trees};
 use yard_agent_base::cgroup::{CgroupSupport, GpuDeviceFiles};
-use yard_agent_base::download::{DownloadProgress, SharedDownload};
 use yard_agent_base::lease_file::ungranted_lease;
 use yard_agent_base::node_files::NodeFiles;
 use yard_agent_base::paths::Paths;
@@ -33,15 +30,14 @@ use yard_common::spec::JobSpec;
 use yard_convert::GangLinkEnds;
 use yard_core::agent::{AssignmentId, Chain, Isolation};
 use yard_core::launch;
-use yard_proto::internal::ContentSource;
+use yard_proto::internal::{ContentSource, FetchSegmentRequest};
+use yard_runtime::archive::Manifest;
+use yard_runtime::digest::hex;
 use yard_runtime::identity::{Authority, CertificateInfo, Identity, KeyWithCsr, Principal};
 use yard_runtime::shutdown::CancellationToken;
 use yard_runtime::tls::ClientTls;
 
 const CERTIFICATE_LIFETIME_MS: u64 = 3_600_000;
-/// The name under which `start_content_server` serves its code bundle. Knowing the name authorizes
-/// the download.
-const BUNDLE_SERVING_NAME: [u8; 32] = [7; 32];
 const ASSIGNMENT_ID: AssignmentId = AssignmentId { allocation: AllocationId(7), group_index: 0 };
 
 fn issue_identity(authority: &Authority, principal: Principal) -> Identity {
@@ -240,10 +236,9 @@ async fn start_nodes(
         let certificate_generation_tx = watch::Sender::new(0);
         let certificate_source =
             (directory.path().to_path_buf(), certificate_generation_tx.subscribe());
-        let code_cache = Arc::new(CodeCache::new(&paths));
         tokio::spawn(listener.run(
             paths.clone(),
-            served_content(&paths, code_cache),
+            served_content(&paths),
             unconfigured_arbiter(&paths),
             certificate_source,
             stop.clone(),
@@ -296,98 +291,46 @@ async fn shims_exchange_bytes_through_their_agents() {
     stop.cancel();
 }
 
-/// Starts a node that serves one code bundle while it downloads it. The test fakes the download
-/// through the returned file and progress channel.
-async fn start_content_server(
-    authority: &Authority,
-    stop: &CancellationToken,
-) -> (ContentSource, std::fs::File, watch::Sender<DownloadProgress>) {
-    let node_identity = issue_identity(authority, Principal::Node(NodeId(10)));
-    let listener =
-        PeerListener::bind((Ipv4Addr::LOCALHOST, 0).into(), &node_identity).await.unwrap();
-    let address = "127.0.0.1".into();
-    let port = listener.port().into();
-    let paths = Paths::new(Path::new("/nowhere"));
-    let file = tempfile::tempfile().unwrap();
-    let code_cache = Arc::new(CodeCache::new(&paths));
-    let progress_tx = watch::Sender::default();
-    let download = SharedDownload {
-        file: Arc::new(file.try_clone().unwrap()),
-        progress: progress_tx.subscribe(),
-    };
-    code_cache.share_partial(BUNDLE_SERVING_NAME, download);
+#[tokio::test]
+async fn a_cached_segment_is_served_only_to_nodes_with_the_serving_name_of_its_tree() {
+    let (authority, stop) = (create_authority(), CancellationToken::new());
+    let identity = issue_identity(&authority, Principal::Node(NodeId(10)));
+    let listener = PeerListener::bind((Ipv4Addr::LOCALHOST, 0).into(), &identity).await.unwrap();
+    let (address, port) = ("127.0.0.1".into(), listener.port().into());
+    let source = ContentSource { node_id: 10, address, port, ..ContentSource::default() };
+    let directory = tempfile::tempdir().unwrap();
+    let paths = Paths::new(directory.path());
+    let (tree, other_tree, id) = ([1; 32], [2; 32], [3; 32]);
+    let name = hex(&Manifest::hash_of(&[&b"user 1"[..], &id].concat()));
+    std::fs::write(trees::open_entry(&paths, &tree).unwrap().join(name), "segment").unwrap();
+    let content = served_content(&paths);
+    let node_trees = Arc::clone(&content.trees);
     let certificate_source = ("/nowhere".into(), watch::Sender::new(0).subscribe());
-    tokio::spawn(listener.run(
-        paths.clone(),
-        served_content(&paths, code_cache),
-        unconfigured_arbiter(&paths),
-        certificate_source,
-        stop.clone(),
-    ));
-    let name = BUNDLE_SERVING_NAME.to_vec().into();
-    (ContentSource { node_id: 10, address, port, serving_name: name }, file, progress_tx)
-}
+    let arbiter = unconfigured_arbiter(&paths);
+    tokio::spawn(listener.run(paths, content, arbiter, certificate_source, stop.clone()));
 
-#[tokio::test]
-async fn content_is_served_while_it_is_still_downloading() {
-    let authority = create_authority();
-    let stop = CancellationToken::new();
-    let (source, file, progress_tx) = start_content_server(&authority, &stop).await;
-    let content: Vec<u8> = (0..700_000u32).map(|index| (index % 251) as u8).collect();
-    let total_bytes = content.len() as u64;
-    let download_up_to = |downloaded_bytes: usize| {
-        file.write_all_at(&content[..downloaded_bytes], 0).unwrap();
-        progress_tx.send_replace(DownloadProgress {
-            downloaded_bytes: downloaded_bytes as u64,
-            total_bytes,
-        });
+    let fetch = async |caller, scope: &str, tree: [u8; 32], (name_scope, name_tree)| {
+        let request = FetchSegmentRequest {
+            manifest_hash: tree.to_vec().into(),
+            scope: scope.into(),
+            serving_name: node_trees.serving_name(name_scope, &name_tree).to_vec().into(),
+            segment_id: id.to_vec().into(),
+            segment_start: 0,
+            skipped_bytes: 3,
+        };
+        let tls = ClientTls::new(&issue_identity(&authority, caller)).unwrap();
+        let connection = PeerConnection::new(&tls, &source).unwrap();
+        Some(connection.fetch_segment(request).await.ok()?.message().await.ok()??.data)
     };
-    let tls = ClientTls::new(&issue_identity(&authority, Principal::Node(NodeId(11)))).unwrap();
-    let offset = 5;
-    let mut pieces = fetch_code(&tls, &source, offset as u64).await.unwrap();
-    download_up_to(300_000);
-    let mut received_bytes = Vec::new();
-    while received_bytes.len() < 300_000 - offset {
-        received_bytes.extend_from_slice(&pieces.message().await.unwrap().unwrap().data);
-    }
-    assert!(pieces.message().await.unwrap().unwrap().data.is_empty(), "expected a keepalive");
-    download_up_to(content.len());
-    while let Some(piece) = pieces.message().await.unwrap() {
-        assert_eq!((piece.size_bytes, piece.data.is_empty()), (total_bytes, false));
-        received_bytes.extend_from_slice(&piece.data);
-    }
-    assert!(received_bytes == content[offset..]);
-
-    let mut pieces = fetch_code(&tls, &source, total_bytes - 1).await.unwrap();
-    assert_eq!(pieces.message().await.unwrap().unwrap().data, content[content.len() - 1..]);
-    // If the node aborts its own download, its readers get an error.
-    progress_tx.send_replace(DownloadProgress { downloaded_bytes: 1, total_bytes });
-    let mut pieces = fetch_code(&tls, &source, 1).await.unwrap();
-    drop(progress_tx);
-    assert_eq!(pieces.message().await.unwrap_err().code(), tonic::Code::Aborted);
-    stop.cancel();
-}
-
-#[tokio::test]
-async fn serving_content_requires_a_node_certificate_the_serving_name_and_a_download_permit() {
-    let authority = create_authority();
-    let stop = CancellationToken::new();
-    let (source, _file, _progress_tx) = start_content_server(&authority, &stop).await;
-    let tls_as = |principal| ClientTls::new(&issue_identity(&authority, principal)).unwrap();
+    let node = Principal::Node(NodeId(11));
+    assert_eq!(fetch(node, "user 1", tree, ("user 1", tree)).await.unwrap(), "ment");
     for non_node in [Principal::User(PrincipalId(11)), Principal::Member(MemberId(11))] {
-        let error = fetch_code(&tls_as(non_node), &source, 0).await.unwrap_err().to_string();
-        assert!(error.contains("a node certificate is required"), "{error}");
+        assert_eq!(fetch(non_node, "user 1", tree, ("user 1", tree)).await, None);
     }
-    let node_tls = tls_as(Principal::Node(NodeId(11)));
-    let unknown_content = ContentSource { serving_name: vec![8; 32].into(), ..source.clone() };
-    let error = fetch_code(&node_tls, &unknown_content, 0).await.unwrap_err().to_string();
-    assert!(error.contains("the content is not on this node"), "{error}");
-    let mut readers = Vec::new();
-    for _ in 0..PEER_DOWNLOADS_MAX {
-        readers.push(fetch_code(&node_tls, &source, 0).await.unwrap());
+    for name in [("user 2", tree), ("user 1", other_tree)] {
+        assert_eq!(fetch(node, "user 1", tree, name).await, None);
+        assert_eq!(fetch(node, name.0, name.1, name).await, None);
     }
-    let error = fetch_code(&node_tls, &source, 0).await.unwrap_err().to_string();
-    assert!(error.contains("too many nodes are already downloading"), "{error}");
     stop.cancel();
 }
 
@@ -395,12 +338,8 @@ fn image_manager(paths: &Paths) -> Arc<ImageManager> {
     ImageManager::new(paths, "yard".into(), images::ImageSettings::default(), CgroupSupport::none())
 }
 
-fn served_content(paths: &Paths, code_cache: Arc<CodeCache>) -> super::ServedContent {
+fn served_content(paths: &Paths) -> super::ServedContent {
     let checkpoints = crate::checkpoints::NodeCheckpoints::new(paths).store.clone();
-    super::ServedContent {
-        code_cache,
-        images: image_manager(paths),
-        checkpoints,
-        inputs: Arc::default(),
-    }
+    let trees = NodeTrees::new(paths, Arc::new(CacheManager::new(paths, None)));
+    super::ServedContent { images: image_manager(paths), checkpoints, trees }
 }

@@ -9,7 +9,6 @@ use crate::checkpoints::NodeCheckpoints;
 use crate::cluster::Cluster;
 use crate::cluster::link::LeaderRelay;
 use crate::cluster::roster::RosterStore;
-use crate::code_cache::CodeCache;
 use crate::driver::{self, Driver, HealthCheckRequest, StageRequest};
 use crate::fatal::FatalError;
 use crate::file_server::{self, FileServer};
@@ -140,14 +139,14 @@ impl AgentDaemon {
         if let Err(error) = metrics::install_metric_reporting(&paths, &options.yard_executable) {
             tracing::warn!(target: LOG_TARGET, %error, "cannot prepare the node for metrics");
         }
-        let code_cache = Arc::new(CodeCache::new(&paths));
+        let cache = Arc::new(options.create_cache_manager());
         let (gang_assignment_tx, gang_assignment_rx) = mpsc::channel(GANG_QUEUE_LEN_MAX);
         let session = Arc::new(SessionState {
             node_name: startup.identity_file.name.clone(),
             cluster,
             driver: startup.driver.clone(),
             checkpoints: NodeCheckpoints::new(&paths),
-            shared_inputs: Arc::default(),
+            trees: crate::trees::NodeTrees::new(&paths, cache.clone()),
             outputs: crate::output_verifier::OutputVerifier::new(&paths),
             paths,
             agent_executable: options.subprogram_executable.clone(),
@@ -158,7 +157,7 @@ impl AgentDaemon {
                 sysfs_root: options.health.sysfs_root.clone(),
             },
             usage_sampler: UsageSampler::new(options.fake_gpu_load),
-            cache: Arc::new(options.create_cache_manager()),
+            cache,
             images: options.create_image_manager(&startup.cgroups),
             stack_collections: Arc::new(Semaphore::new(STACK_COLLECTIONS_MAX)),
             accounts: AccountCreator::new(&options.accounts),
@@ -201,8 +200,8 @@ impl AgentDaemon {
         startup.spawn_file_server(&session, status_channels.served_directories);
         startup.spawn_path_checks(&session, &options, status_channels.path_results);
         startup.spawn_setup(&session, &options, setup_state, setup_status_tx);
-        startup.spawn_peers(&session, code_cache.clone(), gang_assignment_rx);
-        startup.spawn_staging(&session, code_cache, stage_rx);
+        startup.spawn_peers(&session, gang_assignment_rx);
+        startup.spawn_staging(&session, stage_rx);
         startup.spawn_volume_watcher(&session);
         let stop = startup.tasks.stop_token();
         startup.spawn_fallible("control stream", control::run(session.clone(), stop.clone()));
@@ -551,7 +550,6 @@ impl Startup {
     fn spawn_peers(
         &mut self,
         session: &SessionState,
-        code_cache: Arc<CodeCache>,
         gang_assignment_rx: mpsc::Receiver<AssignmentId>,
     ) {
         let stop = self.tasks.stop_token();
@@ -559,10 +557,9 @@ impl Startup {
             let server = listener.run(
                 session.paths.clone(),
                 ServedContent {
-                    code_cache,
                     images: session.images.clone(),
                     checkpoints: session.checkpoints.store.clone(),
-                    inputs: session.shared_inputs.clone(),
+                    trees: session.trees.clone(),
                 },
                 session.arbiter.clone(),
                 (
@@ -585,7 +582,6 @@ impl Startup {
     fn spawn_staging(
         &mut self,
         session: &Arc<SessionState>,
-        code_cache: Arc<CodeCache>,
         stage_rx: mpsc::Receiver<StageRequest>,
     ) {
         let context = Arc::new(staging::StageContext {
@@ -594,7 +590,6 @@ impl Startup {
             agent_executable: session.agent_executable.clone(),
             cluster: session.cluster.clone(),
             driver: session.driver.clone(),
-            code_cache,
             checkpoints: session.checkpoints.clone(),
             accounts: session.accounts.clone(),
             dropped_groups: session.temporary_mounts.account_policy.dropped_groups.clone(),

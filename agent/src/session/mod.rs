@@ -130,8 +130,8 @@ pub(crate) struct SessionState {
     pub(crate) log_export_problems: watch::Sender<Vec<v1::LateOutput>>,
     /// The node's work for managed checkpoints, and their archives.
     pub(crate) checkpoints: Arc<NodeCheckpoints>,
-    /// The outputs of other jobs that the node passes on to the next nodes of their gangs.
-    pub(crate) shared_inputs: Arc<crate::peers::SharedInputs>,
+    /// The downloads and the cache of code and inputs.
+    pub(crate) trees: Arc<crate::trees::NodeTrees>,
     /// The assignments whose data the node prefetches as a spare.
     pub(crate) spare_assignments: watch::Sender<SpareAssignmentMap>,
     /// The leader's request to copy outputs and logs to the coordinators, and the node's answer.

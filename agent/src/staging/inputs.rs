@@ -1,18 +1,21 @@
-//! The stage that downloads those inputs of a job that are outputs of other jobs. The files are
-//! stored in the shim's directory before the shim starts, and are removed with that directory.
+//! The stage that downloads those inputs of a job that are named data or outputs of other jobs. The
+//! job's copy is stored in the shim's directory before the shim starts, and is removed with it.
 //!
 //! **Invariants.** Only the agent can enter the directory during the download;
 //! `yard_agent_shim::prepare` later gives it to the job's user. The ranks start with a complete
 //! input, or not at all.
 
-use super::input_chunks::ChunkDownloader;
-use super::input_client::{CallError, FailoverClient};
 use super::input_source::TaskOutput;
+use super::input_tree::InputTree;
 use super::progress::renewing_timeout;
 use super::{Stage, StageContext, StageFuture, StagedAssignment};
 use crate::checkpoints::download::Progress;
 use crate::driver::StartFailure;
+use crate::trees::{CallError, Coordinators, NodeTrees, Tree};
+use futures_util::{FutureExt, StreamExt, TryStreamExt, stream};
 use nix::unistd::geteuid;
+use std::cell::Cell;
+use std::collections::HashMap;
 use std::fs::{self, Permissions};
 use std::io;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt};
@@ -37,16 +40,18 @@ use yard_runtime::shutdown::CancellationToken;
 /// The limit on the missing files that a failure message lists, and on the notes that are logged
 /// for one input.
 const LISTED_ITEMS_MAX: usize = 10;
+/// How many trees of a task's nodes are opened concurrently.
+const CONCURRENT_TREES_MAX: usize = 16;
 
 pub(super) struct InputsStage;
 
 impl Stage for InputsStage {
     fn name(&self) -> &'static str {
-        "outputs of other jobs"
+        "inputs"
     }
 
     fn applies_to(&self, launch: &LaunchSpec) -> bool {
-        launch.inputs.iter().any(|input| input.producer_job.is_some())
+        launch.inputs.iter().any(InputSpec::is_fetched)
     }
 
     fn fetch<'a>(
@@ -74,10 +79,6 @@ impl Stage for InputsStage {
             result.unwrap_or_else(|| Err(transient_failure("the download was interrupted".into())))
         })
     }
-
-    fn release<'a>(&'a self, staged: &'a StagedAssignment) -> StageFuture<'a, ()> {
-        Box::pin(async { staged.context.session.shared_inputs.remove(staged.shim_input.id) })
-    }
 }
 
 async fn download_inputs(
@@ -87,23 +88,26 @@ async fn download_inputs(
     shim_dir: &Path,
     progress: &Progress,
 ) -> Result<(), StartFailure> {
-    let chunks = ChunkDownloader::new(context, shim_input);
     let job = shim_input.assignment.job;
     let storage_error =
         |error: io::Error| transient_failure(format!("cannot store the job's inputs: {error}"));
     create_private_directory(&shim_dir.join(JOB_INPUTS_DIR)).map_err(storage_error)?;
-    let client = FailoverClient::new(&context.cluster);
+    let (node_trees, coordinators) = (&context.session.trees, &Coordinators::new(&context.cluster));
     let mut notes = Vec::new();
     for input in inputs {
-        let Some(producer) = input.producer_job else { continue };
-        let label = format!("inputs.{}: {} of job {producer}", input.id, input.path);
+        let label = match (input.producer_job, input.data_version) {
+            (Some(producer), _) => format!("inputs.{}: {} of job {producer}", input.id, input.path),
+            (None, Some(version)) => {
+                format!("inputs.{}: {}, version {version}", input.id, input.path)
+            }
+            (None, None) => continue,
+        };
         let location =
             InputLocation { job_id: job.0, input: input.id.to_string(), ..Default::default() };
         let destination = job_input_path(shim_dir, input);
         destination.parent().map_or(Ok(()), create_readable_directory).map_err(storage_error)?;
         let (_output_name, path_in_output) = split_output_and_path(&input.path);
-        let source =
-            OutputPath { client: &client, chunks: &chunks, progress, path: path_in_output };
+        let source = OutputPath { node_trees, coordinators, progress, path: path_in_output };
         match source.download_all_tasks(location, &destination).await {
             Ok(report) => {
                 notes.push(format!("{label}: downloaded {} files", report.files));
@@ -174,10 +178,10 @@ impl From<CallError> for InputProblem {
     }
 }
 
-/// A path below an output of the producing job.
+/// A path below an output of the producing job, or in named data.
 struct OutputPath<'a> {
-    client: &'a FailoverClient,
-    chunks: &'a ChunkDownloader,
+    node_trees: &'a Arc<NodeTrees>,
+    coordinators: &'a Arc<Coordinators>,
     progress: &'a Progress,
     path: &'a str,
 }
@@ -190,7 +194,7 @@ impl OutputPath<'_> {
         location: InputLocation,
         destination: &Path,
     ) -> Result<DownloadReport, InputProblem> {
-        let sources = self.client.describe_input(&location).await?;
+        let sources = self.coordinators.client.describe_input(&location).await?;
         let mut total_report = DownloadReport::default();
         let is_array = !sources.tasks.is_empty();
         if is_array {
@@ -212,7 +216,7 @@ impl OutputPath<'_> {
             let location = InputLocation { task: Some(task), ..location.clone() };
             let task_download = async {
                 let InputSources { nodes, notes, .. } =
-                    self.client.describe_input(&location).await?;
+                    self.coordinators.client.describe_input(&location).await?;
                 total_report.notes.extend(notes.iter().map(|note| format!("task {task}: {note}")));
                 let task_dir = destination.join(task.to_string());
                 let is_destination_always_directory = true;
@@ -252,9 +256,12 @@ impl OutputPath<'_> {
         if nodes.is_empty() {
             return Err(InputProblem::Absent("it never ran on a node".into()));
         }
-        let OutputPath { client, chunks, progress, .. } = *self;
+        let trees = self.locate_trees(&location, &nodes).await?;
+        let trees = self.open_trees(&trees).await?;
+        let trees = trees.iter().map(|tree| Cell::new(tree.as_ref())).collect();
+        let OutputPath { coordinators, progress, .. } = *self;
         let earlier_bytes = progress.done_bytes.load(Ordering::Relaxed);
-        let output = TaskOutput { client, location, nodes, chunks, progress, earlier_bytes };
+        let output = TaskOutput { coordinators, location, nodes, trees, progress, earlier_bytes };
         // Look up the output's root directory first. Every node creates that directory, so if it is
         // not found, the output is lost (`Unusable`) rather than `Absent`.
         let root_path = "";
@@ -269,7 +276,7 @@ impl OutputPath<'_> {
         let free_bytes = destination
             .parent()
             .map(|parent| disk::free_bytes_above_reserve(parent, DISK_RESERVE_PERCENT));
-        let options = DownloadOptions { is_job_input: true, free_bytes };
+        let options = DownloadOptions { is_job_input: true, free_bytes, skips_flush: true };
         if entry.kind != RemoteEntryKind::Directory {
             let mut destination = destination.to_path_buf();
             if is_destination_always_directory {
@@ -294,6 +301,43 @@ impl OutputPath<'_> {
             }
         }
     }
+
+    /// The stored tree of each node, if it has one.
+    async fn locate_trees(
+        &self,
+        location: &InputLocation,
+        nodes: &[String],
+    ) -> Result<Vec<Option<Arc<Tree>>>, CallError> {
+        let locate_tree = |node: &String| {
+            let location = InputLocation { node: node.clone(), ..location.clone() };
+            Tree::locate(self.node_trees, self.coordinators, location, self.path).map(none_if_lost)
+        };
+        stream::iter(nodes).map(locate_tree).buffered(CONCURRENT_TREES_MAX).try_collect().await
+    }
+
+    /// Downloads the manifests of `trees`, and prepares the disk for their files.
+    async fn open_trees<'a>(
+        &'a self,
+        trees: &'a [Option<Arc<Tree>>],
+    ) -> Result<Vec<Option<InputTree<'a>>>, CallError> {
+        let open = |tree: &'a Option<Arc<Tree>>| async move {
+            let Some(tree) = tree else { return Ok(None) };
+            none_if_lost(InputTree::open(tree).await)
+        };
+        let opened: Vec<_> =
+            stream::iter(trees).map(open).buffered(CONCURRENT_TREES_MAX).try_collect().await?;
+        // A file that several nodes have is mostly the same, and is stored once.
+        let files = opened.iter().flatten().flat_map(|tree| tree.files_below(self.path));
+        let lens: HashMap<&[u8], u64> = files.collect();
+        let needed_bytes = lens.into_values().fold(0, u64::saturating_add);
+        Tree::make_space(&Vec::from_iter(trees.iter().flatten()), needed_bytes);
+        Ok(opened)
+    }
+}
+
+/// Without a tree, the files are read by their paths. That also reports a permanent error.
+fn none_if_lost<T>(result: Result<Option<T>, CallError>) -> Result<Option<T>, CallError> {
+    result.or_else(|error| if error.is_unreachable() { Err(error) } else { Ok(None) })
 }
 
 /// Creates a directory that only the agent can enter. After an agent restart it may already exist,

@@ -15,9 +15,8 @@ mod code;
 mod collect;
 mod copy_queue;
 mod image;
-mod input_chunks;
-mod input_client;
 mod input_source;
+mod input_tree;
 mod inputs;
 mod interrupted_checkpoint;
 mod mounts;
@@ -26,7 +25,6 @@ pub(crate) mod prefetch;
 mod progress;
 mod run;
 mod secrets;
-mod spot_copy;
 mod step_images;
 mod unpreserved_model;
 mod unsaved_files;
@@ -39,7 +37,6 @@ pub(crate) use step_images::StepImageServers;
 use crate::accounts::AccountCreator;
 use crate::checkpoints::NodeCheckpoints;
 use crate::cluster::Cluster;
-use crate::code_cache::CodeCache;
 use crate::driver::{self, StartFailure};
 use crate::file_server::FileServer;
 use crate::session::SessionState;
@@ -59,11 +56,9 @@ use yard_core::launch::LaunchSpec;
 /// for its layers. A checkpoint is restored while those stages fetch.
 ///
 /// The three stages at the bottom fetch nothing, and are there so that they save first.
-/// The three stages at the top save last: each waits for a copy, which may use up all the time that
-/// is allowed for saving.
+/// The stage at the top saves last: it waits for a copy, which may use up all the time that is
+/// allowed for saving.
 pub(crate) static STAGES: &[&dyn Stage] = &[
-    &spot_copy::SpotCopyStage,
-    &outputs::OutputCopyStage,
     &checkpoint::CheckpointStage,
     &secrets::SecretsStage,
     &mounts::MountsStage,
@@ -79,14 +74,17 @@ pub(crate) static STAGES: &[&dyn Stage] = &[
 
 /// The stages that apply to an assignment.
 fn stages_of(launch: &LaunchSpec) -> impl DoubleEndedIterator<Item = &'static dyn Stage> {
-    STAGES.iter().copied().filter(|stage| stage.applies_to(launch))
+    STAGES
+        .iter()
+        .copied()
+        .filter(|stage| stage.applies_to(launch) || stage.saves_undeclared_files())
 }
 
 /// Whether any stage applies to an assignment.
 #[must_use]
 pub fn needs_staging(assignment: &AssignmentDetails) -> bool {
     let launch = assignment.launch.as_ref();
-    launch.is_some_and(|launch| stages_of(launch).next().is_some())
+    launch.is_some_and(|launch| STAGES.iter().any(|stage| stage.applies_to(launch)))
 }
 
 /// The boxed future that a method of [`Stage`] returns.
@@ -100,7 +98,6 @@ pub(crate) struct StageContext {
     pub(crate) agent_executable: PathBuf,
     pub(crate) cluster: Arc<Cluster>,
     pub(crate) driver: Arc<driver::DriverHandle>,
-    pub(crate) code_cache: Arc<CodeCache>,
     pub(crate) checkpoints: Arc<NodeCheckpoints>,
     /// `None` if this node creates no accounts.
     pub(crate) accounts: Option<Arc<AccountCreator>>,
@@ -132,6 +129,12 @@ pub(crate) trait Stage: Send + Sync {
 
     /// Whether the stage has any work for an assignment.
     fn applies_to(&self, launch: &LaunchSpec) -> bool;
+
+    /// Whether the stage also runs for any other assignment that is staged. An assignment to which
+    /// no stage applies is staged only if it leaves undeclared files.
+    fn saves_undeclared_files(&self) -> bool {
+        false
+    }
 
     /// Whether the stage fetches concurrently with the others. None of them may need its data.
     fn fetches_in_background(&self) -> bool {

@@ -336,6 +336,29 @@ impl AgentService for FakeCoordinator {
         Err(Status::unimplemented("no test needs this call"))
     }
 
+    async fn locate_tree(
+        &self,
+        _: Request<internal::InputLocation>,
+    ) -> Result<Response<internal::LocateTreeResponse>, Status> {
+        Err(Status::unimplemented("no test needs this call"))
+    }
+
+    type ReadTreeStream = ResponseStream<internal::TreePiece>;
+
+    async fn read_tree(
+        &self,
+        _: Request<internal::ReadTreeRequest>,
+    ) -> Result<Response<Self::ReadTreeStream>, Status> {
+        Err(Status::unimplemented("no test needs this call"))
+    }
+
+    async fn find_tree_peer(
+        &self,
+        _: Request<internal::FindTreePeerRequest>,
+    ) -> Result<Response<internal::FindTreePeerResponse>, Status> {
+        Err(Status::unimplemented("no test needs this call"))
+    }
+
     async fn read_input(
         &self,
         _: Request<yard_proto::internal::ReadInputRequest>,
@@ -367,6 +390,15 @@ impl AgentService for FakeCoordinator {
         &self,
         _: Request<FetchTreeRequest>,
     ) -> Result<Response<Self::FetchTreeStream>, Status> {
+        Err(Status::unimplemented("no test needs this call"))
+    }
+
+    type PutTreeStream = ResponseStream<PutOutputResponse>;
+
+    async fn put_tree(
+        &self,
+        _: Request<Streaming<PutOutputRequest>>,
+    ) -> Result<Response<Self::PutTreeStream>, Status> {
         Err(Status::unimplemented("no test needs this call"))
     }
 

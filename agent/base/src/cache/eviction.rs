@@ -6,18 +6,18 @@
 
 use super::entry::COMPLETE_MARKER;
 use super::request::keys_in_use;
-use super::{DIGEST_HEX_LEN, is_entry_key, libraries, locality};
+use super::{is_entry_key, libraries, locality, trees};
 use crate::disk;
 use crate::limits::{
-    CACHE_DISK_PERCENT_DEFAULT, CACHE_FREE_DISK_PERCENT_MIN, DIRECTORY_DEPTH_MAX,
+    CACHE_DISK_PERCENT_DEFAULT, CACHE_FREE_DISK_PERCENT_MIN, CACHED_TREES_MAX, DIRECTORY_DEPTH_MAX,
     DISK_ENTRY_BYTES_MIN, LOCALITY_BYTES_MIN, LOCALITY_KEYS_MAX,
 };
-use crate::own_files::{self, CACHE, CACHE_ENTRIES, CACHE_KIND};
+use crate::own_files::{self, CACHE, CACHE_ENTRIES, CACHE_KIND, CODE_BUNDLES};
 use crate::paths::Paths;
 use crate::tree::{WalkEvent, WalkRoot, remove, stat_at, walk};
 use parking_lot::Mutex;
 use rustix::fs::{AtFlags, FlockOperation, StatxFlags, flock, fstat, statx};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
 use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
@@ -123,6 +123,22 @@ impl CacheManager {
         self.contents_tx.subscribe()
     }
 
+    /// The size limit of the cache.
+    pub fn budget_bytes(&self) -> u64 {
+        let default_budget =
+            || disk::capacity_percent_to_bytes(&self.paths.cache(), CACHE_DISK_PERCENT_DEFAULT);
+        self.budget_bytes.unwrap_or_else(default_budget)
+    }
+
+    /// Evicts cached code and inputs, least recently used first, while `must_evict`. Blocks.
+    pub fn evict_trees_while(&self, must_evict: &dyn Fn() -> bool) {
+        if must_evict() {
+            let mut entries = self.scan_state.lock().scan_entries(&self.paths.cache());
+            entries.retain(|entry| trees::is_tree_entry(&entry.path));
+            self.evict_while(entries, &|_| must_evict(), /* should_continue */ &|| true);
+        }
+    }
+
     /// The disk usage of an entry, in bytes. Blocks.
     pub fn entry_bytes(&self, path: &Path) -> u64 {
         let mut scan_state = self.scan_state.lock();
@@ -150,24 +166,33 @@ impl CacheManager {
         if !(is_scan_due || (cache_dir.exists() && is_low_on_space())) {
             return;
         }
-        scan_state.last_scan_at = Some(Instant::now());
+        if scan_state.last_scan_at.replace(Instant::now()).is_none() {
+            for path in own_entries(&self.paths.code_bundles(), CODE_BUNDLES) {
+                remove(&path, &mut || should_continue());
+            }
+        }
         // Read the locality keys before scanning the entries. In the other order, a new key could
         // refer to an entry that the scan missed, and that key would be deleted as stale.
         let locality_keys = locality::read_recorded_keys(&self.paths);
-        let entries = scan_state.scan_entries(&cache_dir);
+        let mut entries = scan_state.scan_entries(&cache_dir);
+        entries.sort_by(|left, right| right.cmp(left));
+        let mut tree_count = 0;
+        let excess_trees = entries.extract_if(.., |entry| {
+            let is_tree = trees::is_tree_entry(&entry.path);
+            tree_count += usize::from(is_tree);
+            is_tree && tree_count > CACHED_TREES_MAX
+        });
+        self.evict_while(excess_trees.collect(), &|_| true, should_continue);
         self.publish_locality(locality_keys, &entries);
         scan_state.last_locality_mtime = locality_mtime();
         if entries.is_empty() {
             return;
         }
-        let default_budget =
-            || disk::capacity_percent_to_bytes(&cache_dir, CACHE_DISK_PERCENT_DEFAULT);
-        let budget_bytes = self.budget_bytes.unwrap_or_else(default_budget);
         let protected_paths = protected_paths();
         let (protected_entries, evictable_entries): (Vec<_>, _) =
             entries.into_iter().partition(|entry| protected_paths.contains(&entry.path));
         let protected_bytes: u64 = protected_entries.iter().map(|entry| entry.bytes).sum();
-        let evictable_bytes_max = budget_bytes.saturating_sub(protected_bytes);
+        let evictable_bytes_max = self.budget_bytes().saturating_sub(protected_bytes);
         let must_evict = |bytes: u64| bytes > evictable_bytes_max || is_low_on_space();
         self.evict_while(evictable_entries, &must_evict, should_continue);
     }
@@ -185,20 +210,15 @@ impl CacheManager {
             LOCALITY_BYTES_MIN,
             LOCALITY_KEYS_MAX,
         );
-        // Code bundles are stored in one directory per boot.
-        let boot_dirs = list_directory(&self.paths.code_bundles());
-        let bundle_paths = boot_dirs.into_iter().flat_map(|boot_dir| list_directory(&boot_dir));
-        let bundles = bundle_paths.filter_map(|path| {
-            let name = path.file_name()?.to_str()?;
-            // A complete bundle is named after its digest; any other file is still incomplete.
-            let digest = Some(name).filter(|name| name.len() == DIGEST_HEX_LEN)?;
-            Some(CacheEntry {
-                key: LocalityKey::of_code(digest)?,
-                bytes: path.metadata().ok()?.len(),
-            })
-        });
-        let large_bundles = bundles.filter(|bundle| bundle.bytes >= LOCALITY_BYTES_MIN);
-        contents.extend(large_bundles.take(LOCALITY_KEYS_MAX - contents.len()));
+        let large_trees = entries
+            .iter()
+            .filter(|entry| trees::is_tree_entry(&entry.path) && entry.bytes >= LOCALITY_BYTES_MIN);
+        let code =
+            large_trees.filter(|entry| trees::has_archive(&entry.path)).filter_map(|entry| {
+                let key = LocalityKey::of_code(entry.path.file_name()?.to_str()?)?;
+                Some(CacheEntry { key, bytes: entry.bytes })
+            });
+        contents.extend(code.take(LOCALITY_KEYS_MAX - contents.len()));
         contents.sort_unstable_by_key(|entry| entry.key);
         self.contents_tx.send_if_modified(|published| {
             let has_changed = *published != contents;
@@ -291,7 +311,7 @@ impl ScanState {
     fn scan_entries(&mut self, cache_dir: &Path) -> Vec<ScannedEntry> {
         let account_dirs =
             own_entries(cache_dir, CACHE).flat_map(|kind_dir| own_entries(&kind_dir, CACHE_KIND));
-        let paths: Vec<PathBuf> =
+        let paths: BTreeSet<PathBuf> =
             account_dirs.flat_map(|account_dir| own_entries(&account_dir, CACHE_ENTRIES)).collect();
         self.sizes.retain(|path, _| paths.contains(path));
         paths.into_iter().filter_map(|path| self.scan_entry(path)).collect()
@@ -315,7 +335,8 @@ impl ScanState {
             .get(&path)
             .filter(|measured| measured.inode_and_last_use == inode_and_last_use && is_complete);
         let bytes = known_size.map_or_else(|| disk_usage(entry_fd), |measured| measured.bytes);
-        if is_complete {
+        // The share of a tree in its hard links changes with other trees.
+        if is_complete && !trees::is_tree_entry(&path) {
             self.sizes.insert(path.clone(), MeasuredSize { inode_and_last_use, bytes });
         }
         let is_retired = is_library_entry && libraries::is_retired(&path);
@@ -325,12 +346,6 @@ impl ScanState {
             bytes,
         })
     }
-}
-
-/// The paths in a directory; empty if it cannot be listed.
-fn list_directory(directory: &Path) -> Vec<PathBuf> {
-    let entries = fs::read_dir(directory).into_iter().flatten().flatten();
-    entries.map(|entry| entry.path()).collect()
 }
 
 /// Opens an entry without following symlinks, since users can put anything in their account's
@@ -450,19 +465,21 @@ mod tests {
     fn a_large_code_bundle_is_reported_even_if_the_cache_is_empty() {
         let temp_dir = tempfile::tempdir().unwrap();
         let paths = Paths::new(temp_dir.path());
-        let boot_dir = paths.code_bundles().join("boot");
-        fs::create_dir_all(&boot_dir).unwrap();
-        for (name, bytes) in [("ab".repeat(32), LOCALITY_BYTES_MIN), ("cd".repeat(32), 7)] {
-            fs::File::create(boot_dir.join(name)).unwrap().set_len(bytes).unwrap();
+        let old_bundle = paths.code_bundles().join("ab".repeat(32));
+        fs::create_dir_all(paths.code_bundles()).unwrap();
+        fs::write(&old_bundle, "").unwrap();
+        let large = vec![1; LOCALITY_BYTES_MIN as usize];
+        for (hash_byte, data) in [(0xab, &large[..]), (0xcd, b"small")] {
+            trees::open_entry(&paths, &[hash_byte; 32]).unwrap();
+            fs::write(trees::archive_path(&paths, &[hash_byte; 32]).unwrap(), data).unwrap();
         }
         let manager = CacheManager::new(&paths, None);
         let protect_nothing = Vec::new;
         manager.scan_and_evict_if_due(&protect_nothing, ALWAYS_CONTINUE);
         let key = LocalityKey(0xabab_abab_abab_abab);
-        assert_eq!(
-            *manager.subscribe_contents().borrow(),
-            [CacheEntry { key, bytes: LOCALITY_BYTES_MIN }]
-        );
+        let contents = manager.subscribe_contents().borrow().clone();
+        assert!(matches!(&contents[..], [entry] if entry.key == key), "{contents:?}");
+        assert!(!old_bundle.exists());
     }
 
     #[test]

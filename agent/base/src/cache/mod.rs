@@ -8,6 +8,7 @@
 //! cache/public/65533/    input copies for all accounts, created by an unprivileged user
 //! cache/images/0/        images for all accounts, owned by root; see `yard_agent_images`
 //! cache/libraries/1000/  downloaded models and compiled kernels; see `libraries`
+//! cache/trees/0/         code, outputs of jobs and named data, private to the agent; see `trees`
 //! ```
 //!
 //! - `entry`: locking and filling an entry, for programs that run as the job's user.
@@ -29,6 +30,7 @@ mod eviction;
 pub mod libraries;
 mod locality;
 mod request;
+pub mod trees;
 
 pub use entry::{COMPLETE_MARKER, LockedEntry};
 pub use eviction::{CacheManager, run_eviction_loop};

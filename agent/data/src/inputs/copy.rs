@@ -410,6 +410,7 @@ mod tests {
             should_cache: true,
             is_optional: false,
             producer_job: None,
+            data_version: None,
         };
         let source_id = path.clone();
         let input = Input {

@@ -197,6 +197,7 @@ mod tests {
             should_cache: false,
             is_optional: false,
             producer_job: None,
+            data_version: None,
         };
         Input {
             spec,

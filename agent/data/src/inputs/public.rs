@@ -170,6 +170,7 @@ mod tests {
                     should_cache: true,
                     is_optional: false,
                     producer_job: None,
+                    data_version: None,
                 },
                 path: "/where/the/job/has/it".into(),
                 location: Location::OnVolume,

@@ -42,9 +42,9 @@ impl Step for CheckInputs {
     }
 
     /// Makes the job's user the owner of the directory to which the agent has downloaded the inputs
-    /// that are other jobs' outputs. Also adds the agent's notes about them to the preparation log.
+    /// that the cluster stores. Also adds the agent's notes about them to the preparation log.
     fn prepare(&self, sandbox: &mut Sandbox) -> Result<(), PrepareError> {
-        if sandbox.launch.inputs.iter().all(|input| input.producer_job.is_none()) {
+        if !sandbox.launch.inputs.iter().any(InputSpec::is_fetched) {
             return Ok(());
         }
         let notes = std::fs::read_to_string(sandbox.shim_dir.join(JOB_INPUT_NOTES_FILE));
@@ -264,7 +264,7 @@ fn resolve_input(sandbox: &Sandbox, spec: &InputSpec) -> Input {
     let declared_path = Path::new(&*spec.path);
     let mounted_path = sandbox.scratch_dir.join(JOB_MOUNT_ROOT_DIR).join(declared_path);
     let path_in_code = code::code_directory(sandbox).map(|directory| directory.join(declared_path));
-    let (path, location, alternative_path) = if spec.producer_job.is_some() {
+    let (path, location, alternative_path) = if spec.is_fetched() {
         (job_input_path(&sandbox.shim_dir, spec), Location::InStagedFiles, None)
     } else if declared_path.is_absolute() && sandbox.is_on_volume(declared_path) {
         (declared_path.into(), Location::OnVolume, None)

@@ -140,7 +140,7 @@ impl Api {
                 let mut data = reader.read_piece(&*env, offset).await.map_err(read_error)?;
                 data.truncate(usize::try_from(end - offset).unwrap_or(usize::MAX));
                 let next_offset = offset + data.len() as u64;
-                let piece = ContentPiece { data, size_bytes: reader.len(), source: None };
+                let piece = ContentPiece { data, size_bytes: reader.len() };
                 Ok((next_offset > offset).then_some((piece, next_offset)))
             }
         };

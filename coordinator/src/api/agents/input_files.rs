@@ -1,5 +1,5 @@
-//! Serves job inputs to agents, where the input is another job's output. In the public API's types,
-//! a *place* is the location of a file.
+//! Serves job inputs to agents, where the input is another job's output or named data. In the
+//! public API's types, a *place* is the location of a file.
 //!
 //! The *consumer* is the job that has the input, and the *producer* is the job that wrote the
 //! output. A *pinned name*, such as `checkpoint@40#7`, always refers to the same checkpoint.
@@ -35,6 +35,10 @@ impl Api {
         request: &InputLocation,
     ) -> Result<InputSources, Refusal> {
         let (view, file_location) = self.resolve_input(node, request)?;
+        if !file_location.data.is_empty() {
+            // Named data is one tree, which belongs to no node.
+            return Ok(InputSources { nodes: vec![file_location.data], ..InputSources::default() });
+        }
         let (id, job) = view.job(file_location.job_id)?;
         let all_tasks = job.tasks.range();
         if file_location.task.is_none() && all_tasks.len > 1 {
@@ -128,9 +132,20 @@ impl Api {
             job.ok_or_else(|| Refusal::unavailable("the job is not assigned to this node"))?;
         let spec = JobSpec::from_json(&job.spec).map_err(|problems| Refusal::from(&problems))?;
         let input = spec.inputs.iter().find(|(name, _)| name.as_str() == request.input);
+        let owner = job.owner;
+        if let Some(data) = input.and_then(|(_, input)| input.data.as_ref()) {
+            let file_location = v1::FilePlace {
+                data: data.name.to_string(),
+                data_version: data.version.unwrap_or(0),
+                workspace: state.workspaces[job.workspace].name.to_string(),
+                path: request.path.clone(),
+                ..v1::FilePlace::default()
+            };
+            return Ok((self.view_from_state(state, owner), file_location));
+        }
         let producer_output = input.and_then(|(_, input)| {
             let producer = input.job.as_ref()?;
-            let (output, _) = split_output_and_path(input.path.as_str());
+            let (output, _) = split_output_and_path(input.path_text());
             if !producer.is_best {
                 // Only one worker of a batch scoring job has its results.
                 let results_task = state.jobs.get(producer.id()?).and_then(Job::batch_results_task);
@@ -155,7 +170,6 @@ impl Api {
             path: join_relative(output, &request.path),
             ..v1::FilePlace::default()
         };
-        let owner = job.owner;
         Ok((self.view_from_state(state, owner), file_location))
     }
 }

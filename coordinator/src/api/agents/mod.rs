@@ -5,6 +5,7 @@ mod checkpoint_source;
 mod checkpoints;
 mod input_files;
 mod py_spy;
+mod trees;
 
 use crate::api::Api;
 use crate::api::auth::ApiCaller;
@@ -12,6 +13,7 @@ use crate::api::shared::certificates::{
     PresentedToken, check_token, key_bound_request_id, parse_token,
 };
 use crate::api::shared::refusal::Refusal;
+use crate::api::shared::tree_uploads::respond_with_progress;
 use crate::member::leases::RenewalAnswer;
 use crate::sessions::{
     GangRelayError, RelayError, is_within_gang, relay_connection, relay_gang_link,
@@ -41,10 +43,12 @@ impl AgentService for Api {
     type FetchTreeStream = crate::sessions::ResponseStream<internal::ContentPiece>;
     type FetchPySpyStream = crate::sessions::ResponseStream<internal::ContentPiece>;
     type ReadCheckpointPartStream = crate::sessions::ResponseStream<internal::ContentPiece>;
+    type ReadTreeStream = crate::sessions::ResponseStream<internal::TreePiece>;
     type ReadInputStream = crate::sessions::ResponseStream<v1::ReadFileResponse>;
     type ListInputTreeStream = crate::sessions::ResponseStream<v1::ListTreeResponse>;
     type ReadInputFilesStream = crate::sessions::ResponseStream<v1::ReadFilesResponse>;
     type ReadBatchCopyStream = crate::sessions::ResponseStream<v1::ReadFileResponse>;
+    type PutTreeStream = crate::sessions::ResponseStream<internal::PutOutputResponse>;
     type ReachStream = crate::sessions::ResponseStream<internal::TunnelChunk>;
 
     async fn join(
@@ -211,7 +215,6 @@ impl AgentService for Api {
         Ok(Response::new(self.receive_metrics(node, request.into_inner()).await?))
     }
 
-    /// Streams the uploaded code of a job.
     async fn fetch_tree(
         &self,
         request: Request<internal::FetchTreeRequest>,
@@ -247,12 +250,34 @@ impl AgentService for Api {
 
     async fn locate_input_chunk(
         &self,
-        request: Request<internal::ReadInputRequest>,
+        _: Request<internal::ReadInputRequest>,
     ) -> Result<Response<internal::InputChunk>, Status> {
+        Ok(Response::new(internal::InputChunk {}))
+    }
+
+    async fn locate_tree(
+        &self,
+        request: Request<internal::InputLocation>,
+    ) -> Result<Response<internal::LocateTreeResponse>, Status> {
         let node = ApiCaller::from_request(&request).node()?;
-        let internal::ReadInputRequest { location, offset, .. } = request.into_inner();
-        let (view, location) = self.resolve_input(node, &location.unwrap_or_default())?;
-        Ok(Response::new(self.locate_chunk_at(&view, &location, offset).await?))
+        Ok(Response::new(self.locate_job_tree(node, request.get_ref()).await?))
+    }
+
+    async fn read_tree(
+        &self,
+        request: Request<internal::ReadTreeRequest>,
+    ) -> Result<Response<Self::ReadTreeStream>, Status> {
+        let node = ApiCaller::from_request(&request).node()?;
+        Ok(Response::new(self.read_job_tree(node, request.into_inner()).await?))
+    }
+
+    async fn find_tree_peer(
+        &self,
+        request: Request<internal::FindTreePeerRequest>,
+    ) -> Result<Response<internal::FindTreePeerResponse>, Status> {
+        let node = ApiCaller::from_request(&request).node()?;
+        let peer = self.choose_tree_peer(node, request.into_inner()).await?;
+        Ok(Response::new(internal::FindTreePeerResponse { peer }))
     }
 
     /// Lists the directory tree of a job's input, when that input is an output of another job.
@@ -280,7 +305,17 @@ impl AgentService for Api {
         request: Request<Streaming<internal::PutOutputRequest>>,
     ) -> Result<Response<internal::PutOutputResponse>, Status> {
         let node = ApiCaller::from_request(&request).node()?;
-        Ok(Response::new(self.receive_output(node, request.into_inner()).await?))
+        Ok(Response::new(self.receive_copy(node, request.into_inner(), None).await?))
+    }
+
+    async fn put_tree(
+        &self,
+        request: Request<Streaming<internal::PutOutputRequest>>,
+    ) -> Result<Response<Self::PutTreeStream>, Status> {
+        let (api, node) = (self.clone(), ApiCaller::from_request(&request).node()?);
+        Ok(Response::new(respond_with_progress(|responder| async move {
+            api.receive_copy(node, request.into_inner(), Some(responder)).await
+        })))
     }
 
     /// Relays an agent's connection to another coordinator: the one named in the metadata, or else

@@ -37,7 +37,7 @@ pub(super) async fn serve(
             let data =
                 chunk.map_err(|error| Status::internal(format!("cannot read py-spy: {error}")))?;
             let next_offset = offset + data.len() as u64;
-            Ok::<_, Status>(Some((ContentPiece { data, size_bytes, source: None }, next_offset)))
+            Ok::<_, Status>(Some((ContentPiece { data, size_bytes }, next_offset)))
         }
     };
     Ok(Box::pin(stream::try_unfold(0, next_piece)))

@@ -5,14 +5,13 @@
 //! bundle (`PutPack`).
 //!
 //! **Invariants.** A user can upload only trees of their own. An agent requests code by job id,
-//! never by tree, and only for a job that has an assignment on its node. When many nodes need the
-//! same tree, most of them are redirected to other nodes.
+//! never by tree, and only for a job that has an assignment on its node.
 
 use crate::api::Api;
 use crate::api::auth::ApiCaller;
 use crate::api::shared::refusal::Refusal;
-use crate::bundles::{BundleError, ContentReader, DownloadGuard, RequestingNode, TreeId, Upload};
-use crate::env::{Env, run_blocking};
+use crate::bundles::{BundleError, ContentReader, TreeId, Upload};
+use crate::env::run_blocking;
 use crate::replication::{QuorumOutcome, code_of_unfinished_jobs, replicate_code};
 use crate::sessions::ResponseStream;
 use bytes::{Bytes, BytesMut};
@@ -21,26 +20,21 @@ use futures_util::{StreamExt, stream};
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 use tonic::{Code, Request, Response, Status, Streaming};
 use yard_common::ErrorCode;
 use yard_common::id::{JobId, NodeId, PrincipalId};
 use yard_common::limits::{CODE_BYTES_MAX, CODE_FILES_MAX, CODE_MANIFEST_BYTES_MAX};
 use yard_core::job::CodeRef;
 use yard_core::state::State;
-use yard_proto::internal::{self, ContentPiece, ContentSource, put_bundle_request};
+use yard_proto::internal::{self, ContentPiece, put_bundle_request};
 use yard_proto::v1::code_service_server::CodeService;
 use yard_proto::v1::{self, upload_request, upload_response};
 use yard_runtime::archive::{ContentId, Manifest};
 use yard_runtime::digest::Hash;
-use yard_runtime::shutdown::CancellationToken;
 
 /// How long to wait for the next message of an upload.
 const UPLOAD_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
-/// How often this coordinator checks whether it has capacity to take over a download that it has
-/// redirected to another node.
-const TAKEOVER_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The maximum length of the version-control revision that is stored with a job's code.
 const REVISION_CHARS_MAX: usize = 64;
 
@@ -211,12 +205,11 @@ impl Api {
         upload_manifest: &UploadManifest,
     ) -> Result<Upload, BundleError> {
         let begin = || {
-            let output_label = None;
+            
             self.code_bundles.begin_upload(
                 user,
                 upload_manifest.encoded.clone(),
                 upload_manifest.missing_contents(),
-                output_label,
             )
         };
         match begin().await {
@@ -283,10 +276,10 @@ impl Api {
         };
         let contents = self.parse_manifest(head.manifest.clone()).await?.contents();
         let contents = contents_at(&contents, &head.content_indexes);
-        let output_label = None;
+        
         let mut upload = self
             .code_bundles
-            .begin_upload(PrincipalId(head.owner_id), head.manifest, contents, output_label)
+            .begin_upload(PrincipalId(head.owner_id), head.manifest, contents)
             .await?;
         while let Some(piece) = next_upload_message(&mut pieces).await? {
             let Some(put_bundle_request::Payload::Data(data)) = piece.payload else {
@@ -298,54 +291,66 @@ impl Api {
         Ok(internal::PutBundleResponse {})
     }
 
-    /// Streams a job's code to an agent, or redirects the agent to a node that has the code.
+    /// Opens the code of a job for one of its nodes.
+    pub(crate) async fn open_job_code(
+        &self,
+        node: NodeId,
+        job: JobId,
+    ) -> Result<(TreeId, Arc<ContentReader>), Refusal> {
+        let (_, state) = self.raft.state();
+        // This coordinator may not have applied the assignment yet, or may lack files that another
+        // coordinator has, so both errors are retryable.
+        let try_another_coordinator =
+            |problem: &str| Refusal::unavailable(format!("{problem}; ask another coordinator"));
+        let tree = assigned_job_tree(&state, node, job).ok_or_else(|| {
+            try_another_coordinator(
+                "this coordinator has no assignment of the job's code to the node",
+            )
+        })?;
+        if let Some(reader) = self.code_bundles.open_tree(tree).await? {
+            return Ok((tree, Arc::new(reader)));
+        }
+        if self.is_tree_lost(tree).await {
+            tracing::error!(%job, "no coordinator has the code of a job");
+            let message = "no coordinator has it any more: it was damaged, or lost with a \
+                           coordinator or in a restore; submit the job again";
+            return Err(Refusal::new(Code::DataLoss, ErrorCode::CodeMissing, message));
+        }
+        Err(try_another_coordinator("this coordinator does not have the job's code"))
+    }
+
+    /// Streams the archive of a job's code from `offset` to its end.
+    pub(crate) fn read_code(
+        &self,
+        reader: Arc<ContentReader>,
+        offset: u64,
+    ) -> ResponseStream<Bytes> {
+        let read_piece = |(api, reader, offset): (Api, Arc<ContentReader>, u64)| async move {
+            let data = reader.read_piece(&*api.env, offset).await.map_err(|error| {
+                Status::unavailable(format!("cannot read the job's code: {error}"))
+            })?;
+            let next_offset = offset + data.len() as u64;
+            Ok::<_, Status>((!data.is_empty()).then_some((data, (api, reader, next_offset))))
+        };
+        Box::pin(stream::try_unfold((self.clone(), reader, offset), read_piece))
+    }
+
+    /// Streams a job's code to an agent of 0.26.0.
     pub(crate) async fn fetch_job_code(
         &self,
         node: NodeId,
         request: internal::FetchTreeRequest,
     ) -> Result<ResponseStream<ContentPiece>, Refusal> {
-        let (_, state) = self.raft.state();
-        let job = JobId(request.job_id);
-        // This coordinator may not have applied the assignment yet, or may lack files that another
-        // coordinator has, so both errors are retryable.
-        let try_another_coordinator =
-            |problem: &str| Refusal::unavailable(format!("{problem}; ask another coordinator"));
-        let tree_and_requester =
-            assigned_job_tree(&state, node, job).zip(requesting_node(&state, node, &request));
-        let (tree, requester) = tree_and_requester.ok_or_else(|| {
-            try_another_coordinator(
-                "this coordinator has no assignment of the job's code to the node",
-            )
-        })?;
-        // A coordinator that lacks the code does not redirect to nodes either.
-        let Some(reader) = self.code_bundles.open_tree(tree).await? else {
-            if self.is_tree_lost(tree).await {
-                tracing::error!(%job, "no coordinator has the code of a job");
-                let message = "no coordinator has it any more: it was damaged, or lost with a \
-                               coordinator or in a restore; submit the job again";
-                return Err(Refusal::new(Code::DataLoss, ErrorCode::CodeMissing, message));
-            }
-            return Err(try_another_coordinator("this coordinator does not have the job's code"));
-        };
-        let (_, tree_hash) = tree;
-        let mut registration =
-            self.code_bundles.download_sources.begin_download(&self.env, tree_hash, requester);
-        if let Some(source) = registration.source.take() {
-            self.counters.count_job_code_request("node");
-            return Ok(self.redirect_to_node(source, registration));
-        }
+        let (_, reader) = self.open_job_code(node, JobId(request.job_id)).await?;
         self.counters.count_job_code_request("coordinator");
-        let transfer = CodeTransfer {
-            env: Arc::clone(&self.env),
-            read_permits: self.code_bundles.read_permits(),
-            permit: None,
-            reader: Arc::new(reader),
-            offset: request.offset,
-            _registration: registration,
-        };
-        Ok(Box::pin(stream::unfold(transfer, |mut transfer| async move {
-            let piece = transfer.next_piece().await?;
-            Some((piece, transfer))
+        let (api, size_bytes) = (self.clone(), reader.len());
+        // Serve a few nodes at full speed rather than all slowly, so that none times out.
+        let permit = stream::once(self.code_bundles.read_permits().acquire_owned());
+        Ok(Box::pin(permit.flat_map(move |permit| {
+            api.read_code(Arc::clone(&reader), request.offset).map(move |data| {
+                let _permit = &permit;
+                data.map(|data| ContentPiece { data, size_bytes })
+            })
         })))
     }
 
@@ -371,120 +376,6 @@ impl Api {
                 .await
                 .is_ok_and(|is_present| !is_present)
     }
-
-    /// Redirects an agent to the node `source`. The stream stays open: a later, empty piece signals
-    /// that this coordinator now has capacity to serve the agent itself.
-    fn redirect_to_node(
-        &self,
-        source: ContentSource,
-        registration: DownloadGuard,
-    ) -> ResponseStream<ContentPiece> {
-        let redirect = ContentPiece { source: Some(source), ..ContentPiece::default() };
-        let redirected = RedirectedTransfer {
-            read_permits: self.code_bundles.read_permits(),
-            permit: None,
-            stop: self.stop.clone(),
-            registration,
-        };
-        let takeover_offer = stream::unfold(redirected, |mut redirected| async move {
-            let piece = redirected.wait_for_takeover_offer().await?;
-            Some((Ok(piece), redirected))
-        });
-        Box::pin(stream::iter([Ok(redirect)]).chain(takeover_offer))
-    }
-}
-
-/// The open call of an agent that was redirected to another node.
-struct RedirectedTransfer {
-    /// Limits how many agents this coordinator serves concurrently.
-    read_permits: Arc<Semaphore>,
-    /// Reserved for the agent once this coordinator has offered to serve it.
-    permit: Option<OwnedSemaphorePermit>,
-    stop: CancellationToken,
-    /// Registers the node's download of the tree, until it is dropped.
-    registration: DownloadGuard,
-}
-
-impl RedirectedTransfer {
-    /// Waits until this coordinator can serve the agent, and returns an empty piece as the offer to
-    /// do so. The next call returns `None`, which ends the stream.
-    async fn wait_for_takeover_offer(&mut self) -> Option<ContentPiece> {
-        while self.permit.is_none() {
-            tokio::select! {
-                () = self.stop.cancelled() => return None,
-                () = sleep(TAKEOVER_POLL_INTERVAL) => {}
-            }
-            let permit = Arc::clone(&self.read_permits).try_acquire_owned().ok();
-            self.permit = permit.filter(|_| self.registration.try_take_over());
-            if self.permit.is_some() {
-                return Some(ContentPiece::default());
-            }
-        }
-        // Keep the call and its permit a little longer, so that the agent has time to receive the
-        // offer and close the call.
-        sleep(TAKEOVER_POLL_INTERVAL).await;
-        None
-    }
-}
-
-/// A transfer of a job's code from this coordinator to a node.
-struct CodeTransfer {
-    env: Arc<dyn Env>,
-    /// Limits how many agents this coordinator serves concurrently.
-    read_permits: Arc<Semaphore>,
-    permit: Option<OwnedSemaphorePermit>,
-    reader: Arc<ContentReader>,
-    offset: u64,
-    /// Registers the node's download of the tree, until it is dropped.
-    _registration: DownloadGuard,
-}
-
-impl CodeTransfer {
-    async fn next_piece(&mut self) -> Option<Result<ContentPiece, Status>> {
-        if self.permit.is_none() {
-            // Serve a few nodes at full speed rather than all slowly, so that the first ones start
-            // earlier.
-            self.permit = Some(Arc::clone(&self.read_permits).acquire_owned().await.ok()?);
-        }
-        let size_bytes = self.reader.len();
-        match self.reader.read_piece(&*self.env, self.offset).await {
-            Ok(data) if data.is_empty() => None,
-            Ok(data) => {
-                self.offset += data.len() as u64;
-                Some(Ok(ContentPiece { data, size_bytes, source: None }))
-            }
-            Err(error) => {
-                // An offset past the end makes the next call end the stream.
-                self.offset = u64::MAX;
-                Some(Err(Status::unavailable(format!("cannot read the job's code: {error}"))))
-            }
-        }
-    }
-}
-
-/// Describes a node that requests code, with the address at which it serves that code to other
-/// nodes.
-fn requesting_node(
-    state: &State,
-    node: NodeId,
-    request: &internal::FetchTreeRequest,
-) -> Option<RequestingNode> {
-    let node_record = state.nodes.get(node)?;
-    // An agent that may not use peers sends no name for the tree, so it cannot be a source.
-    let can_serve = request.serving_name.len() == size_of::<Hash>();
-    let port = node_record.inventory.peer_port().filter(|port| *port > 0 && can_serve);
-    let peer_address = port.map(|port| ContentSource {
-        node_id: node.0,
-        address: node_record.inventory.address.clone(),
-        port: port.into(),
-        serving_name: request.serving_name.clone(),
-    });
-    Some(RequestingNode {
-        node,
-        pool: node_record.pool,
-        peer_address,
-        can_read_from_peers: request.accepts_redirect,
-    })
 }
 
 /// The tree of a job, if the job has code and `node` is one of its nodes or spares.

@@ -58,15 +58,15 @@ fn nodes_fetch_code_from_each_other_even_if_a_serving_agent_dies() {
     let checksum = write_random_file(&cluster, 1);
     let result = cluster.yard_run_command(CHECKSUM_JOB_YAML).run_ok();
     assert_eq!(result.stdout.matches(&checksum).count(), usize::from(HOST_COUNT), "{result}");
-    // The coordinator serves two nodes, and the other four download from nodes.
-    assert_eq!(download_counts(&cluster), [2, 4]);
+    // The coordinator serves one node, and the other five download from nodes.
+    assert_eq!(download_counts(&cluster), [1, 5]);
 
     let checksum = write_random_file(&cluster, 2);
     fs::write(cluster.home.work_dir().join("job.yaml"), CHECKSUM_JOB_YAML)
         .expect("a file can be written");
     // An agent that serves the code must be killed while it is still downloading that code itself.
     // Finding the agents' processes is slow on a busy machine, so find them in advance. Until the
-    // kill, throttle the coordinator so that its two downloads would take 12 seconds.
+    // kill, throttle the coordinator so that its download would take 6 seconds.
     let agents: Vec<Process> = cluster.host_numbers().map(|host| cluster.agent(host)).collect();
     let old_connections: BTreeSet<String> = agents.iter().flat_map(peer_connections).collect();
     cluster.network.limit_bandwidth(COORDINATOR_MACHINE, 4);
@@ -82,8 +82,7 @@ fn nodes_fetch_code_from_each_other_even_if_a_serving_agent_dies() {
         (0, usize::from(HOST_COUNT)),
         "{result}"
     );
-    let [from_coordinator, from_nodes] = download_counts(&cluster);
-    // The counts include the first job's downloads. The number of nodes that fall back to the
-    // coordinator depends on how many had begun to download when the serving agent died.
-    assert!(from_coordinator > 4 && from_nodes > 4, "{from_coordinator} {from_nodes}");
+    // The nodes that read from the dead agent continue with the coordinator or with other nodes.
+    let [_, from_nodes] = download_counts(&cluster);
+    assert!(from_nodes > 5, "{from_nodes}");
 }

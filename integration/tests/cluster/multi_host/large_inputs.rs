@@ -17,8 +17,10 @@ fn consumer_yaml(node_count: u8, fields: &str) -> String {
     )
 }
 
-/// Runs a consumer on all hosts. Returns how many copies of the output the coordinator has sent.
+/// Runs a producer, and then a consumer on all hosts. Returns how many copies of the output the
+/// coordinator has sent.
 fn copies_sent_for_gang(hosts: &MultiHostCluster, node_count: u8) -> f64 {
+    hosts.yard_run_command(PRODUCER_YAML).run_ok();
     let mib_before = hosts.sent_mib(COORDINATOR_MACHINE);
     let result = hosts.yard_run_command(&consumer_yaml(node_count, "")).run_ok();
     assert_eq!(result.stdout.matches(": OK").count(), usize::from(2 * node_count), "{result}");
@@ -28,7 +30,6 @@ fn copies_sent_for_gang(hosts: &MultiHostCluster, node_count: u8) -> f64 {
 #[test]
 fn a_gang_reads_a_large_output_from_the_coordinator_once() {
     let hosts = MultiHostCluster::start(3);
-    hosts.yard_run_command(PRODUCER_YAML).run_ok();
     let copies = copies_sent_for_gang(&hosts, 3);
     assert!((1.0..1.2).contains(&copies), "{copies}");
 
@@ -53,7 +54,7 @@ fn a_slow_input_shows_progress_survives_its_coordinator_and_does_not_time_out() 
         let why = hosts.yard(&["why", "use"]).run_ok().stdout;
         why.lines().find(|line| line.contains("/s") && line.contains(" left")).map(String::from)
     });
-    assert!(line.contains("outputs of other jobs [") && line.contains("of 302MiB"), "{line}");
+    assert!(line.contains("inputs [") && line.contains("of 302MiB"), "{line}");
     for mib in [60.0, 120.0, 180.0, 240.0, 300.0] {
         await_some("the download advances", || {
             (hosts.sent_mib(COORDINATOR_MACHINE) > mib).then_some(())

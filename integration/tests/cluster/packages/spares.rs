@@ -54,8 +54,9 @@ fn has_prefetch_directory(cluster: &Cluster, node: &str) -> bool {
 
 /// The inodes of the code bundles that a node has cached.
 fn code_bundle_inodes(cluster: &Cluster, node: &str) -> Vec<u64> {
-    let boot_directories = entries(&cluster.dev_path(node).join("trees"));
-    let bundles = boot_directories.iter().flat_map(|directory| entries(directory));
+    let trees = entries(&cluster.dev_path(node).join("cache/trees/0"));
+    let files = trees.iter().flat_map(|tree| entries(tree));
+    let bundles = files.filter(|file| file.to_string_lossy().contains("/archive-"));
     bundles.map(|bundle| bundle.metadata().expect("the bundle exists").ino()).collect()
 }
 

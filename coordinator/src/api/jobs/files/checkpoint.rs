@@ -6,12 +6,13 @@
 //! mixes the files of two checkpoints.
 //!
 //! - `part_reader` reads a part from durable storage, or from a node that holds it.
+//! - `archive` serves the checkpoint to nodes as one archive.
 //! - `batches` lists and reads many files in one call.
 
+mod archive;
 mod batches;
 mod part_reader;
 
-use super::chunks::StoredChunks;
 use super::page_of;
 use crate::api::Api;
 use crate::api::jobs::task_position;
@@ -64,7 +65,7 @@ impl Api {
         place: &v1::FilePlace,
     ) -> Result<Option<CheckpointFiles>, Refusal> {
         let (output_name, path) = split_output_and_path(place.path.trim_matches('/'));
-        let is_output = place.volume.is_empty() && place.root() == v1::FileRoot::Output;
+        let is_output = super::job_of(place).is_some() && place.root() == v1::FileRoot::Output;
         if !is_output || CheckpointName::parse(output_name).is_none() {
             return Ok(None);
         }
@@ -157,19 +158,6 @@ impl CheckpointFiles {
     /// Notes for the user about the checkpoint as a whole.
     pub(crate) fn notes(&self) -> Vec<String> {
         Vec::from_iter(self.tree.conflict_note())
-    }
-
-    /// The requested file in the durable copy of its archive, which need not exist. `None` if the
-    /// file is not chunked.
-    pub(super) fn stored_chunks(&self) -> Option<StoredChunks<'_>> {
-        let file = self.tree.file(&self.path)?;
-        let part = &self.parts[file.part_index];
-        Some(StoredChunks {
-            label: part_reader::label_of(part),
-            manifest_hash: part.hash.0,
-            range: file.offset..file.offset + file.content.len,
-            hashes: Some(self.tree.chunk_hashes(&file)).filter(|hashes| !hashes.is_empty())?,
-        })
     }
 
     /// Streams `len` bytes of the requested file from `offset` on. A length of 0 reads to its end.

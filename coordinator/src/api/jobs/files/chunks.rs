@@ -1,71 +1,39 @@
-//! Locates the chunks of large files, so that a node can download them from the bucket directly
+//! Locates the ranges of stored archives, so that a node can download them from the bucket directly
 //! (docs/adr/outputs.md).
 
 use crate::api::Api;
-use crate::api::shared::read::View;
 use crate::api::shared::refusal::Refusal;
 use crate::bundles::CopyLabel;
 use std::ops::Range;
-use yard_proto::internal::{BucketRange, InputChunk};
-use yard_proto::{BUCKET_CHUNK_BYTES, v1};
-use yard_runtime::archive::CHUNK_BYTES;
-use yard_runtime::digest::Hash;
-
-/// A chunked file in a stored archive.
-pub(super) struct StoredChunks<'a> {
-    pub(super) label: CopyLabel,
-    pub(super) manifest_hash: Hash,
-    /// The file's range in the archive.
-    pub(super) range: Range<u64>,
-    pub(super) hashes: &'a [Hash],
-}
+use tonic::Code;
+use yard_proto::BUCKET_CHUNK_BYTES;
+use yard_proto::internal::{BucketRange, ReadTreeRequest, TreePiece};
 
 impl Api {
-    /// Locates the chunk of a file that contains `offset`, on behalf of the view's user.
-    pub(crate) async fn locate_chunk_at(
+    /// Refers to a range of the copy with this label in the bucket, if the request and the copy
+    /// allow that. Fails if the request needs a local copy, and this coordinator has none.
+    pub(crate) async fn refer_to_bucket(
         &self,
-        view: &View,
-        location: &v1::FilePlace,
-        offset: u64,
-    ) -> Result<InputChunk, Refusal> {
-        if let Some(checkpoint) = self.checkpoint_files_at(view, location).await? {
-            // Without chunks, a node would verify the whole file for each range.
-            let Some(chunks) = checkpoint.stored_chunks() else { return Ok(InputChunk::default()) };
-            return self.presign_file_chunk(chunks, offset).await;
+        request: &ReadTreeRequest,
+        (label, manifest_hash): (CopyLabel, &[u8]),
+        range: Range<u64>,
+    ) -> Result<Option<TreePiece>, Refusal> {
+        let copy = self.output_copies.describe_copy(label).await?;
+        if copy.is_none() && request.needs_local_copy {
+            return Err(Refusal::without_error_code(Code::Aborted, "this coordinator has no copy"));
         }
-        let target = self.resolve_file_target(view, location).await?;
-        if let Some(copy) = self.stored_copy_for(view, &target, location)
-            && let Some((label, list)) = self.file_list_in_bucket(&copy.path).await
-            && let Some((hash, range)) = list.hash_and_byte_range(copy.path.relative_path())
-        {
-            let hashes = list.chunk_hashes(&hash);
-            let chunks = StoredChunks { label, manifest_hash: list.hash(), range, hashes };
-            return self.presign_file_chunk(chunks, offset).await;
-        }
-        Ok(InputChunk { allows_ranges: true, ..InputChunk::default() })
-    }
-
-    async fn presign_file_chunk(
-        &self,
-        file: StoredChunks<'_>,
-        offset: u64,
-    ) -> Result<InputChunk, Refusal> {
-        let mut chunk = InputChunk { allows_ranges: true, ..InputChunk::default() };
-        let index = offset / CHUNK_BYTES;
-        let copy = self.output_copies.describe_copy(file.label).await?;
-        let object = copy
-            .and_then(|(_, retention, _)| retention?.object)
-            .filter(|object| object.manifest_hash == file.manifest_hash);
-        let Some((object, hash)) = object.zip(file.hashes.get(index as usize)) else {
-            return Ok(chunk);
+        let object = copy.and_then(|(_, retention, _)| retention?.object);
+        let Some(object) = object
+            .filter(|object| request.accepts_bucket && object.manifest_hash == *manifest_hash)
+        else {
+            return Ok(None);
         };
-        let start = file.range.start + index * CHUNK_BYTES;
-        for (index, range) in bucket_ranges(start..file.range.end.min(start + CHUNK_BYTES)) {
+        let mut piece = TreePiece::default();
+        for (index, range) in bucket_ranges(range) {
             let url = self.output_copies.bucket()?.download_url(&object.name, index).await?;
-            chunk.bucket_ranges.push(BucketRange { url, start: range.start, end: range.end });
+            piece.bucket_ranges.push(BucketRange { url, start: range.start, end: range.end });
         }
-        let size_bytes = file.range.end - file.range.start;
-        Ok(InputChunk { hash: hash.to_vec().into(), size_bytes, ..chunk })
+        Ok(Some(piece))
     }
 }
 

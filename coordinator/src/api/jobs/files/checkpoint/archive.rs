@@ -1,0 +1,82 @@
+//! Serves a checkpoint as one archive, so that nodes download it like any other tree.
+
+use super::CheckpointFiles;
+use super::part_reader::{PartReader, label_of};
+use crate::api::shared::refusal::Refusal;
+use crate::checkpoint_tree::{ArchivedFile, MergedArchive};
+use crate::env::run_blocking;
+use crate::sessions::ResponseStream;
+use futures_util::{StreamExt, stream};
+use std::io;
+use std::ops::Range;
+use std::sync::Arc;
+use tonic::Status;
+use yard_common::limits::LOG_READ_BYTES_MAX;
+use yard_proto::internal::{ReadTreeRequest, TreePiece};
+
+/// A range of one part.
+struct PartRange {
+    part_index: usize,
+    range: Range<u64>,
+    /// The file that contains the range, unless the range has several.
+    file: Option<ArchivedFile>,
+}
+
+impl CheckpointFiles {
+    /// The whole checkpoint as one archive.
+    pub(crate) async fn archive(&self) -> Option<Arc<MergedArchive>> {
+        let tree = Arc::clone(&self.tree);
+        run_blocking(&*self.api.env, move || Ok::<_, io::Error>(tree.archive())).await.ok()?
+    }
+
+    /// Streams a range of that archive. The stream may continue past the end of the range.
+    pub(crate) async fn read_archive(
+        self,
+        archive: &MergedArchive,
+        request: &ReadTreeRequest,
+    ) -> Result<ResponseStream<TreePiece>, Refusal> {
+        let prefix = archive.prefix.slice(archive.prefix.len().min(request.start as usize)..);
+        let ranges = part_ranges(archive, request.start..request.end);
+        if let [PartRange { part_index, range, .. }] = &ranges[..]
+            && let part = &self.parts[*part_index]
+            && part.is_durable
+            && prefix.is_empty()
+            && let copy = (label_of(part), &part.hash.0[..])
+            && let Some(piece) = self.api.refer_to_bucket(request, copy, range.clone()).await?
+        {
+            return Ok(Box::pin(stream::iter([Ok(piece)])));
+        }
+        let to_piece = |data| TreePiece { data, ..TreePiece::default() };
+        let prefix_pieces = prefix.chunks(LOG_READ_BYTES_MAX).map(|data| prefix.slice_ref(data));
+        let prefix_pieces: Vec<_> = prefix_pieces.map(to_piece).collect();
+        let read_range = move |PartRange { part_index, range, file }| {
+            let part = self.parts[part_index].clone();
+            let file = file.map(|file| (Arc::clone(&self.tree), file));
+            let reader = PartReader::new(self.api.clone(), self.user, part, range, file);
+            stream::try_unfold(reader, move |mut reader| async move {
+                Ok::<_, Status>(reader.next_piece().await?.map(|data| (to_piece(data), reader)))
+            })
+        };
+        let content_pieces = stream::iter(ranges).flat_map(read_range);
+        Ok(Box::pin(stream::iter(prefix_pieces).map(Ok).chain(content_pieces)))
+    }
+}
+
+/// Where the contents in a range of `archive` are stored. Adjacent ranges are joined.
+fn part_ranges(archive: &MergedArchive, range: Range<u64>) -> Vec<PartRange> {
+    let contents = &archive.contents;
+    let first = contents.partition_point(|(start, file)| start + file.content.len <= range.start);
+    let mut ranges: Vec<PartRange> = Vec::new();
+    for (start, file) in contents[first..].iter().take_while(|(start, _)| *start < range.end) {
+        let from = file.offset + range.start.saturating_sub(*start);
+        let to = file.offset + file.content.len.min(range.end - start);
+        let part_index = file.part_index;
+        match ranges.last_mut() {
+            Some(last) if last.part_index == part_index && last.range.end == from => {
+                (last.range.end, last.file) = (to, None);
+            }
+            _ => ranges.push(PartRange { part_index, range: from..to, file: Some(*file) }),
+        }
+    }
+    ranges
+}
