@@ -8,11 +8,12 @@ use std::path::PathBuf;
 /// The root directory of the .proto files, relative to this crate.
 const PROTO_DIR: &str = "proto";
 /// The files of the public API, which gRPC reflection exposes.
-const PUBLIC_FILES: [&str; 28] = [
+const PUBLIC_FILES: [&str; 29] = [
     "yard/v1/checkpoint_status.proto",
     "yard/v1/cluster.proto",
     "yard/v1/code.proto",
     "yard/v1/common.proto",
+    "yard/v1/data.proto",
     "yard/v1/events.proto",
     "yard/v1/explain.proto",
     "yard/v1/files.proto",

@@ -18,6 +18,7 @@ use yard_agent_base::flush::FlushBatch;
 use yard_agent_base::output_record::OutputRecord;
 use yard_agent_base::output_seal::{OutputSeal, content_hash, fingerprint};
 use yard_agent_base::paths::Paths;
+use yard_agent_sys::wall_ms;
 use yard_core::agent::AssignmentId;
 
 /// A verdict holds for this many times as long as the listing of its files took. So a download of
@@ -124,9 +125,10 @@ impl LockedOutputs {
     /// Whether Trainyard itself explains a difference: it has deleted the files at their expiry, or
     /// another role of the gang still writes to the directory.
     fn may_change(&self, record: &OutputRecord, name: &str) -> bool {
-        let is_undeclared = record.find_output(name).is_none();
+        let may_be_deleted =
+            record.find_output(name).is_none() || record.expiry_wall_ms(name) < wall_ms();
         let has_expired = !OutputRecord::exists(&self.key.directory(&self.paths))
-            || is_undeclared && !self.directory(name).exists();
+            || may_be_deleted && !self.directory(name).exists();
         let allocation = record.assignment.allocation;
         let mut roles =
             (0..NODE_GROUPS_MAX as u8).map(|group_index| AssignmentId { allocation, group_index });

@@ -210,7 +210,7 @@ pub const FILE_ENTRIES_SCAN_MAX: usize = 1_000_000;
 /// Length of a path below an attempt's directory.
 pub const FILE_PATH_BYTES_MAX: usize = 4_096;
 /// Files and directories of one upload or download; a larger directory must be copied in parts.
-pub const TRANSFER_FILES_MAX: usize = 100_000;
+pub const TRANSFER_FILES_MAX: usize = 1_000_000;
 /// Nesting depth of an uploaded or downloaded directory.
 pub const TRANSFER_DEPTH_MAX: usize = 128;
 /// Files that one call reads.
@@ -357,15 +357,14 @@ pub const UNDECLARED_OUTPUT_NAMES_MAX: usize = 4;
 /// Rows in a listing of the outputs of all attempts of a job. Both the node and the coordinator
 /// truncate a longer listing.
 pub const OUTPUT_ROWS_MAX: usize = 256;
-/// Files, directories and links of one evacuated output, or of one part of a managed checkpoint. An
-/// output with more cannot be evacuated, so its node's VM is not deleted. A part with more cannot
-/// be captured.
-pub const EVACUATED_FILES_MAX: usize = 250_000;
+/// Files, directories and links of one output, one version of named data, or one part of a managed
+/// checkpoint. More cannot be stored.
+pub const EVACUATED_FILES_MAX: usize = TRANSFER_FILES_MAX;
 /// The shortest notice that a cloud gives before it reclaims a spot VM.
 #[doc(hidden)]
 pub const SPOT_NOTICE_MS_MIN: u64 = 30_000;
 /// Size of the file list of one evacuated copy. A longer list is refused.
-pub const EVACUATED_LIST_BYTES_MAX: usize = 48 << 20;
+pub const EVACUATED_LIST_BYTES_MAX: usize = 192 << 20;
 
 // --- Repairs --------------------------------------------------------------------------------
 

@@ -9,7 +9,6 @@
 //! as any part needs it.
 
 use crate::bundles::{BundleError, CopyLabel, EvacuatedCopy};
-use crate::limits::FINISHED_JOB_RETENTION_MS;
 use crate::member::LocalCoordinator;
 use crate::survivors;
 use std::collections::BTreeSet;
@@ -33,7 +32,7 @@ pub(crate) fn is_dropped(state: &State, label: &CopyLabel) -> bool {
             || label.shared_archive().is_some_and(|id| !catalog.lists_shared_archive(id)))
 }
 
-/// Deletes this coordinator's copies of dropped checkpoints, and the expired ones of lost jobs.
+/// Deletes this coordinator's copies of dropped checkpoints.
 pub(crate) async fn delete_dropped(coordinator: &LocalCoordinator) {
     // A coordinator that is still replaying its log does not know the newest checkpoints.
     if !coordinator.catch_up.is_done() {
@@ -43,20 +42,19 @@ pub(crate) async fn delete_dropped(coordinator: &LocalCoordinator) {
     let deletion = async {
         // Read the state after the labels. A copy is accepted only while the state lists it. So a
         // copy that a later state lacks has been dropped, and is not merely newer than that state.
-        let copies = store.checkpoint_labels().await?;
+        let copies = store.labels_with_times(CopyLabel::is_of_checkpoint).await?;
         let (_, state) = coordinator.raft.state();
-        let now_wall_ms = coordinator.env.wall_ms();
+
         let parts = copies.iter().filter_map(|(label, _)| label.checkpoint_part());
         let once_listed = coordinator.survivors.update_once_listed(&state, parts);
         let mut labels = Vec::new();
         // The shared archives of the parts that are kept although the state does not list them.
         let mut needed_labels = BTreeSet::new();
-        for (label, stored_wall_ms) in copies {
-            let age_ms = now_wall_ms.saturating_sub(stored_wall_ms);
+        for (label, _) in copies {
             let was_listed = label.checkpoint_part().is_some_and(|id| once_listed.contains(&id));
             let is_unneeded = is_dropped(&state, &label)
                 && (was_listed || !is_needed_survivor(coordinator, &state, &label).await?);
-            if is_unneeded || is_expired(&state, &label, age_ms) {
+            if is_unneeded {
                 labels.push(label);
             } else if label.checkpoint_part().is_some_and(|id| state.checkpoints.part(id).is_none())
                 && let Some(copy) = describe(coordinator, &label).await?
@@ -96,14 +94,4 @@ async fn describe(
     Ok(copy.and_then(|(owner, retention, _)| {
         Some(EvacuatedCopy { label: label.clone(), owner, retention: retention? })
     }))
-}
-
-/// Whether a copy belongs to a job that is no longer in the state, and is older than the retention
-/// period. In practice this applies to lost jobs, because `member::removed_jobs` deletes the copies
-/// of removed jobs sooner.
-fn is_expired(state: &State, label: &CopyLabel, age_ms: u64) -> bool {
-    // A job at or above `next_id` may merely be newer than this state. Lost jobs are below
-    // `next_id`, because a restore skips their ids.
-    let is_job_absent = label.job < state.jobs.next_id() && !state.jobs.contains(label.job);
-    is_job_absent && age_ms > FINISHED_JOB_RETENTION_MS
 }

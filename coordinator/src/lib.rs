@@ -91,6 +91,7 @@ mod secret_names;
 mod secrets;
 mod service;
 mod sessions;
+mod stored_trees;
 mod straggler_cache;
 mod survivors;
 mod usage_samples;

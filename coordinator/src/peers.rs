@@ -49,6 +49,7 @@ use yard_proto::internal::{
     ReadOutputResponse, RepairRequest, RepairResponse, SealingKeyRequest, SealingKeyResponse,
     forward_response, read_index_response,
 };
+use yard_proto::internal::{CopyTreeRequest, CopyTreeResponse};
 use yard_proto::internal::{
     FetchHistoryRequest, FetchHistoryResponse, ForwardReadRequest, ForwardReadResponse,
     HistoryCursor, HistoryPage,
@@ -485,6 +486,18 @@ impl Peers {
         let mut client = self.client(to, address, Purpose::BulkTransfers)?;
         let call = client.inventory(self.request_with_incarnation(request));
         self.await_call(to, call_timeout, call).await
+    }
+
+    /// Asks a coordinator to store a tree under another label.
+    pub(crate) async fn copy_tree(
+        &self,
+        to: MemberId,
+        address: &str,
+        request: CopyTreeRequest,
+    ) -> Result<Streaming<CopyTreeResponse>, PeerError> {
+        let mut client = self.client(to, address, Purpose::BulkTransfers)?;
+        let call = client.copy_tree(self.request_with_incarnation(request));
+        self.await_call(to, self.timeouts.leader_request(), call).await
     }
 
     /// Asks a coordinator to pull the items that it lacks.

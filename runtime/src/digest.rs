@@ -12,6 +12,12 @@ pub fn hex(bytes: &[u8]) -> String {
     data_encoding::HEXLOWER.encode(bytes)
 }
 
+/// The inverse of [`hex`] for a hash.
+#[must_use]
+pub fn from_hex(text: &str) -> Option<Hash> {
+    data_encoding::HEXLOWER.decode(text.as_bytes()).ok()?.try_into().ok()
+}
+
 /// An incremental SHA-256 hasher.
 #[derive(Clone)]
 pub struct Sha256(Context);

@@ -11,14 +11,15 @@ use yard_common::limits::ASSIGNMENT_DETAIL_BYTES_MAX;
 use yard_core::agent::AssignmentId;
 use yard_runtime::files::{self, PRIVATE_MODE};
 
-const FILE_NAME: &str = ".outputs";
+pub(crate) const FILE_NAME: &str = ".outputs";
 const LOCK_TRIES_MAX: u32 = 100;
 const LOCK_RETRY_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The outputs of one attempt that are stored on this node.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct OutputRecord {
-    /// Until when the attempt's directory is guaranteed to stay, in milliseconds since 1970.
+    /// Until when the attempt's directory is guaranteed to stay, in milliseconds since 1970. Outputs
+    /// stay longer, until they are released or expire.
     #[n(0)]
     pub kept_until_wall_ms: u64,
     /// The assignment that ran the attempt.
@@ -55,6 +56,14 @@ pub struct DeclaredOutput {
     /// Why the last copy failed; empty if it succeeded.
     #[n(3)]
     pub copy_error: String,
+    /// When the output is deleted, in milliseconds since 1970; `None` for never.
+    #[n(4)]
+    pub expires_at_wall_ms: Option<u64>,
+    /// Whether the node may delete the output with the logs: two coordinators or the bucket have it,
+    /// or its job was removed.
+    #[n(5)]
+    #[cbor(default)]
+    pub is_released: bool,
 }
 
 /// Files from the working directory that belong to no declared output.
@@ -109,6 +118,27 @@ impl OutputRecord {
         let bytes = minicbor::to_vec(&record).map_err(io::Error::other)?;
         files::write_durably(&attempt_dir.join(FILE_NAME), &bytes, PRIVATE_MODE)
             .map_err(io::Error::other)
+    }
+
+    /// When the output or the undeclared files with this name expire; `u64::MAX` for never.
+    pub fn expiry_wall_ms(&self, name: &str) -> u64 {
+        match (self.find_output(name), &self.undeclared_files) {
+            (Some(output), _) => output.expires_at_wall_ms.unwrap_or(u64::MAX),
+            (None, Some(files)) if files.name == name => files.expires_at_wall_ms,
+            (None, _) => self.kept_until_wall_ms,
+        }
+    }
+
+    /// Whether the attempt has outputs or undeclared files.
+    pub fn needs_copies(&self) -> bool {
+        !self.outputs.is_empty() || self.undeclared_files.is_some()
+    }
+
+    /// The outputs that the node must keep, even after `kept_until_wall_ms`.
+    pub fn held_outputs(&self, now_wall_ms: u64) -> impl Iterator<Item = &DeclaredOutput> {
+        self.outputs.iter().filter(move |output| {
+            !output.is_released && output.expires_at_wall_ms.is_none_or(|end| now_wall_ms <= end)
+        })
     }
 
     /// The output with this name.

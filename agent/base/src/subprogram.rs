@@ -61,7 +61,7 @@ pub enum Subprogram {
     /// Checks that the node at `node_rank` can reach all nodes in the file `table`.
     NetworkCheck { node_rank: usize, table: PathBuf },
     /// Prints the archive of `directory`.
-    Pack { account: String, directory: PathBuf, mode: PackMode },
+    Pack { account: String, directory: PathBuf },
     /// Serves PMIx with this `library`.
     PmixServer { library: PathBuf },
     /// Installs the packages of the assignment in a spare's `directory`.
@@ -84,17 +84,6 @@ pub enum Subprogram {
     WatchCheckpoints,
     /// Writes exported logs to a user's directory.
     WriteLogs,
-}
-
-/// The limits and the hashes of an archive.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum PackMode {
-    /// The limits of uploaded code apply.
-    Copy,
-    /// Only the number of files is limited.
-    Evacuate,
-    /// Like `Evacuate`, and large files are hashed in chunks.
-    EvacuateInChunks,
 }
 
 impl Subprogram {
@@ -148,14 +137,7 @@ impl Subprogram {
             Self::NetworkCheck { node_rank, table } => {
                 line(&[&"network-check", &node_rank.to_string(), table], NONE)
             }
-            Self::Pack { account, directory, mode } => {
-                let mode: &[&str] = match mode {
-                    PackMode::Copy => &[],
-                    PackMode::Evacuate => &["evacuate"],
-                    PackMode::EvacuateInChunks => &["evacuate", "chunks"],
-                };
-                line(&[&"pack", account, directory], mode)
-            }
+            Self::Pack { account, directory } => line(&[&"pack", account, directory], NONE),
             Self::PmixServer { library } => line(&[&"pmix-server", library], NONE),
             Self::PrefetchPackages { directory } => line(&[&"prefetch-packages", directory], NONE),
             Self::PythonPackages => line(&[&"python-packages"], NONE),
@@ -180,8 +162,7 @@ impl Subprogram {
         // Paths need not be UTF-8, so they are taken from `arguments`.
         let path = |index: usize| PathBuf::from(&arguments[index]);
         let paths_from = |index: usize| arguments[index..].iter().map(PathBuf::from).collect();
-        let pack =
-            |account: &str, mode| Self::Pack { account: account.into(), directory: path(2), mode };
+
         let mpi_watch = |kind| Self::MpiWatch { kind, library: arguments.get(2).map(Into::into) };
         Some(match texts[..] {
             ["bind-volumes"] => Self::BindVolumes,
@@ -224,9 +205,9 @@ impl Subprogram {
             ["network-check", node_rank, _] => {
                 Self::NetworkCheck { node_rank: node_rank.parse().ok()?, table: path(2) }
             }
-            ["pack", account, _] => pack(account, PackMode::Copy),
-            ["pack", account, _, "evacuate"] => pack(account, PackMode::Evacuate),
-            ["pack", account, _, "evacuate", "chunks"] => pack(account, PackMode::EvacuateInChunks),
+            ["pack", account, _] | ["pack", account, _, "evacuate", ..] => {
+                Self::Pack { account: account.into(), directory: path(2) }
+            }
             ["pmix-server", _] => Self::PmixServer { library: path(1) },
             ["prefetch-packages", _] => Self::PrefetchPackages { directory: path(1) },
             ["python-packages"] => Self::PythonPackages,
@@ -266,14 +247,17 @@ mod tests {
     fn each_command_line_is_parsed_and_written_back() {
         let of_released_agent = "checkpoint-archive ann:docker|collect-outputs /s /d|deliver|\
             file-access|image-reader|image-reader /c|image-root /r|look ann mounted /bin /p|\
-            look   /bin python|mount-volume 70|pack  /d|pack ann /d evacuate|\
-            pack ann /d evacuate chunks|prefetch-packages /d|shim|shim /a /b|sweep /t";
+            look   /bin python|mount-volume 70|pack  /d|\
+            prefetch-packages /d|shim|shim /a /b|sweep /t";
         let others = "bind-volumes|checkpoint-files restore /s|checkpoint-files restore /s ann|\
             checkpoint-files resume|checkpoint-files watch|copy-inputs|copy-public-inputs|\
             deliver /d 1/a n1|find-inputs|flush-results ann /a /b|image-root|keep-stacks|\
             mpi-watch mpich|mpi-watch openmpi /l|network-check 3 /t|pmix-server /l|\
             python-packages|read-metrics baseline|read-metrics follow|secret-files /d a b|\
             unpack /d";
+        for text in ["pack ann /d evacuate", "pack ann /d evacuate chunks"] {
+            assert_eq!(Subprogram::parse(&split(text)), Subprogram::parse(&split("pack ann /d")));
+        }
         for arguments in of_released_agent.split('|').chain(others.split('|')).map(split) {
             let written = Subprogram::parse(&arguments).map(|request| request.arguments());
             assert_eq!(written, Some(arguments));

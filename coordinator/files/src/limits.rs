@@ -51,15 +51,9 @@ pub const LOG_ARRIVAL_GRACE_MS: u64 = 60_000;
 
 /// Number of nodes to which a coordinator sends code concurrently. Further nodes wait.
 pub const CODE_READERS_MAX: usize = 8;
-/// Number of nodes that read the same code directly from a coordinator. Further nodes are
-/// redirected to other nodes where possible.
-pub const CODE_DIRECT_READERS_MAX: usize = 2;
-/// Number of nodes that are redirected to fetch the same code from any one other node.
-pub const CODE_READERS_PER_NODE_MAX: usize = 2;
-/// Total size of the bundles of one kind on a coordinator. Code and output copies are counted
-/// separately, for this limit and for the five that follow. Beyond the limit, unused bundles are
-/// evicted, starting with those of the user who stores the most. If that does not free enough
-/// space, uploads are refused.
+/// Total size of the code bundles on a coordinator. Beyond the limit, unused ones are evicted,
+/// starting with those of the user who stores the most. If that does not free enough space, uploads
+/// are refused.
 pub const BUNDLES_BYTES_MAX: u64 = 16 << 30;
 /// Total size of one owner's bundles: a quarter of [`BUNDLES_BYTES_MAX`].
 pub const BUNDLES_PER_OWNER_BYTES_MAX: u64 = BUNDLES_BYTES_MAX / 4;
@@ -102,14 +96,20 @@ pub const BACKUP_MANIFEST_BYTES_MAX: usize = EVACUATED_LIST_BYTES_MAX;
 
 // --- Evacuated outputs and logs ------------------------------------------------------------
 
-/// Number of evacuated copies. On each of its nodes, an attempt has one copy per output and one for
-/// its logs. Further copies are refused.
-pub const EVACUATED_COPIES_MAX: usize = 200_000;
+/// Number of copies and of their segments. On each of its nodes, an attempt has one copy per output
+/// and one for its evacuated logs. Further copies are refused.
+pub const EVACUATED_COPIES_MAX: usize = 2_000_000;
+/// Size up to which a copy has its data in its own bundle, which takes only one flush.
+pub const UNSHARED_COPY_BYTES_MAX: u64 = 1 << 20;
+/// How long the data of an interrupted upload is kept for it to resume, in milliseconds: one day.
+pub const UNFINISHED_UPLOAD_RETENTION_MS: u64 = 24 * 3_600 * 1_000;
+/// Number of items that a coordinator lists of one user or attempt.
+pub const CATALOG_ITEMS_MAX: usize = 10_000;
 /// Disk space that evacuated copies leave free, so that code can still be uploaded.
 pub const EVACUATED_FREE_BYTES_MIN: u64 = 2 * BUNDLES_FREE_BYTES_MIN;
 /// Bytes in one page when a coordinator lists its evacuated copies for another coordinator.
 pub const EVACUATED_PAGE_BYTES: usize = 1 << 20;
-/// Number of evacuation uploads that write to the disk concurrently. Further uploads wait.
+/// Number of uploads that write to one store concurrently. Further uploads wait.
 pub const EVACUATED_WRITERS_MAX: usize = 2;
 /// Size of an attempt's output listing, which has the name and size of each output. A longer
 /// listing is refused.

@@ -12,6 +12,7 @@ mod auth;
 mod cluster;
 mod code;
 mod config;
+mod data;
 mod history;
 mod images;
 mod interactive;
@@ -40,6 +41,7 @@ use yard_proto::internal::instance_service_server::InstanceServiceServer;
 use yard_proto::internal::member_service_server::MemberServiceServer;
 use yard_proto::v1::cluster_service_server::ClusterServiceServer;
 use yard_proto::v1::code_service_server::CodeServiceServer;
+use yard_proto::v1::data_service_server::DataServiceServer;
 use yard_proto::v1::file_service_server::FileServiceServer;
 use yard_proto::v1::history_service_server::HistoryServiceServer;
 use yard_proto::v1::holder_service_server::HolderServiceServer;
@@ -101,6 +103,7 @@ pub(crate) fn routes(coordinator: &Arc<LocalCoordinator>) -> Routes {
         .add_service(public_service!(VolumeServiceServer))
         .add_service(public_service!(ClusterServiceServer))
         .add_service(public_service!(CodeServiceServer))
+        .add_service(public_service!(DataServiceServer))
         .add_service(public_service!(ServiceServiceServer))
         .add_service(instance_service.max_decoding_message_size(INTERNAL_FRAME_BYTES_MAX))
         .add_service(agent_service.max_decoding_message_size(INTERNAL_FRAME_BYTES_MAX))

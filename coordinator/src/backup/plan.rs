@@ -221,8 +221,8 @@ fn backup_key(item: &Item) -> Option<ItemKey> {
     }
 }
 
-/// Whether the row is an output that its node can no longer serve: it was evacuated, or the node is
-/// not up.
+/// Whether the row is a copy whose files no node is sure to have: it does not expire with the
+/// node's, or the node is not up.
 fn is_only_on_coordinators(row: &SurveyedItem, state: &State) -> bool {
     let Item::Output(label) = &row.item else { return false };
     let node = state.nodes.get(label.node);
@@ -242,9 +242,13 @@ async fn add_copies(
     let mut retention_cache = RetentionCache::default();
     for row in &survey.rows {
         let Some(key) = backup_key(&row.item) else { continue };
-        let Some((id, job)) = key.job().and_then(|id| Some((id, state.jobs.get(id)?))) else {
-            continue;
+        let Some(id) = key.job() else { continue };
+        let job = state.jobs.get(id);
+        let owner = match &key {
+            ItemKey::Copy(label) => crate::stored_trees::owner_of(state, label),
+            ItemKey::Code(..) | ItemKey::Log(..) => job.map(|job| job.owner),
         };
+        let Some(owner) = owner else { continue };
         let mut sources = sources_of(row, coordinator.id);
         let mut retention = None;
         if let Some(damaged_on) = row.damaged_holders.first().filter(|_| sources.is_empty()) {
@@ -271,10 +275,11 @@ async fn add_copies(
                 sources = sources_matching(coordinator, cache, label, record, sources).await?;
             }
         }
-        let owner = job.owner;
+
         // An unfinished job may replace a checkpoint during the backup, so the absence of that
         // checkpoint is not a failure.
-        let is_replaceable = key.data_kind() == DataKind::Checkpoints && !job.state.is_terminal();
+        let is_replaceable = key.data_kind() == DataKind::Checkpoints
+            && job.is_some_and(|job| !job.state.is_terminal());
         let is_required = is_only_on_coordinators(row, state) && !is_replaceable;
         plan.outputs_and_logs.push(PlannedItem {
             key,
@@ -327,7 +332,7 @@ fn record_omitted_copies(summary: &mut BackupSummary, state: &State, rows: &[Sur
     let reason =
         "--no-copies leaves out outputs and logs. After a restore, only the nodes have them";
     summary.omitted.add(DataKind::Other, reason, []);
-    let reason = "left out with --no-copies. Their nodes are gone, so a restore LOSES these files";
+    let reason = "left out with --no-copies. A restore LOSES the files that no node still has";
     let irreplaceable_rows = rows.iter().filter(|row| is_only_on_coordinators(row, state));
     for key in irreplaceable_rows.filter_map(|row| backup_key(&row.item)) {
         summary.omitted.add(key.data_kind(), reason, key.job());

@@ -150,7 +150,7 @@ fn dispatch_entry(coordinator: &LocalCoordinator, entry: &AppliedEntry) {
         }
     }
     coordinator.recent_events.push(entry_events);
-    if effects.removes_jobs || effects.may_drop_checkpoints {
+    if effects.changes_stored_items || effects.may_drop_checkpoints {
         coordinator.copy_cleanup_wakeup.notify_one();
     }
     if batch_copies::entry_finishes_batch_job(coordinator, entry) {
@@ -204,8 +204,8 @@ struct EntryEffects {
     /// Whether every control stream may have a message to send, for example after a change of the
     /// coordinators, the arbiter set or a pool, or after a certificate was revoked.
     wakes_all_nodes: bool,
-    /// Whether a job was removed from the state.
-    removes_jobs: bool,
+    /// Whether a job was removed from the state, or named data has changed.
+    changes_stored_items: bool,
     /// Whether the copies of older managed checkpoints may have become obsolete.
     may_drop_checkpoints: bool,
     /// Whether the NFS exports of file servers may have changed, because the volumes or the set of
@@ -275,7 +275,9 @@ impl EntryEffects {
                 Event::ObjectChanged(Object::Machine(id)) => {
                     self.changed_machines.insert(*id);
                 }
-                Event::JobArchived(_) => self.removes_jobs = true,
+                Event::JobArchived(_) | Event::ObjectChanged(Object::Data) => {
+                    self.changes_stored_items = true
+                }
                 Event::ObjectChanged(_)
                 | Event::JobStateChanged { .. }
                 | Event::TaskStateChanged { .. }

@@ -1,12 +1,13 @@
 //! Deletes the output copies and log replicas of jobs that were removed, and the copies of
-//! checkpoints and batches that are no longer needed.
+//! checkpoints, batches and named data that are no longer needed.
 //!
 //! **Invariant.** When a backup is restored, the jobs that were submitted after that backup are
 //! *lost*. Like removed jobs they are absent from the state, but they do not count as removed. The
-//! coordinators may have the only copies of their outputs and logs, so those copies are kept until
-//! they expire.
+//! coordinators may have the only copies of their outputs and logs, so those copies are kept for
+//! `FINISHED_JOB_RETENTION_MS`.
 
 use super::LocalCoordinator;
+use crate::stored_trees::DataSweeper;
 use crate::{batch_copies, checkpoint_copies};
 use parking_lot::Mutex;
 use std::collections::BTreeSet;
@@ -18,7 +19,9 @@ use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use yard_common::id::JobId;
 use yard_common::limits::CONFIG_FILE_BYTES_MAX;
+use yard_common::limits::FINISHED_JOB_RETENTION_MS;
 use yard_coordinator_files::backup::format_job_list;
+use yard_coordinator_files::bundles::{CopyLabel, NAMED_DATA_JOB};
 use yard_runtime::files::{self, FileError};
 
 /// The longest time between two scans of all copies, even if no job was removed.
@@ -89,6 +92,7 @@ pub(crate) async fn run(
             return;
         }
         let mut already_logged_jobs = BTreeSet::new();
+        let mut data_sweeper = DataSweeper::default();
         loop {
             let retained_jobs = delete_copies_of_removed_jobs(&coordinator, &lost_jobs).await;
             if !retained_jobs.is_subset(&already_logged_jobs) {
@@ -99,6 +103,9 @@ pub(crate) async fn run(
                     data_dir.display()
                 );
                 already_logged_jobs = retained_jobs;
+            }
+            if let Err(error) = data_sweeper.sweep(&coordinator).await {
+                tracing::warn!(%error, "cannot delete the files of removed named data");
             }
             sleep(SCAN_INTERVAL_MIN).await;
             checkpoint_copies::delete_dropped(&coordinator).await;
@@ -124,16 +131,26 @@ async fn delete_copies_of_removed_jobs(
     let lost_jobs = Arc::clone(lost_jobs);
     let shared_retained_jobs = Arc::clone(&retained_jobs);
     // A lost job is not deleted, and is added to `retained_jobs` as a side effect.
-    let should_delete = move |job: JobId| {
-        let is_absent = job < state.jobs.next_id() && !state.jobs.contains(job);
-        if is_absent && lost_jobs.contains(job) {
+    let should_delete = move |job: JobId, is_expired: bool| {
+        let is_absent =
+            job != NAMED_DATA_JOB && job < state.jobs.next_id() && !state.jobs.contains(job);
+        if is_absent && !is_expired && lost_jobs.contains(job) {
             shared_retained_jobs.lock().insert(job);
             return false;
         }
         is_absent
     };
-    coordinator.log_replicas.remove_replicas_of_jobs(should_delete.clone()).await;
-    if let Err(error) = coordinator.output_copies.remove_copies_of_jobs(should_delete).await {
+    // Log replicas have their own expiry.
+    let should_delete_logs = should_delete.clone();
+    coordinator
+        .log_replicas
+        .remove_replicas_of_jobs(move |job| should_delete_logs(job, false))
+        .await;
+    let cutoff_wall_ms = coordinator.env.wall_ms().saturating_sub(FINISHED_JOB_RETENTION_MS);
+    let should_delete_copy = move |label: &CopyLabel, stored_wall_ms| {
+        should_delete(label.job, stored_wall_ms < cutoff_wall_ms)
+    };
+    if let Err(error) = coordinator.output_copies.remove_copies_if(should_delete_copy).await {
         tracing::debug!(%error, "cannot scan output copies");
     }
     std::mem::take(&mut *retained_jobs.lock())

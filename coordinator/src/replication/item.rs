@@ -81,7 +81,7 @@ pub(crate) enum Item {
     /// A user's uploaded code, by the hash of its file list.
     #[n(2)]
     Code(#[n(0)] PrincipalId, #[cbor(n(1), with = "minicbor::bytes")] Hash),
-    /// The copy of an output, of a part of a checkpoint, or of the evacuated logs of an attempt.
+    /// The copy of an output, of named data, of a part of a checkpoint, or of evacuated logs.
     #[n(3)]
     Output(#[n(0)] CopyLabel),
     /// The replica of a rank's stdout or stderr.
@@ -182,6 +182,10 @@ pub(super) fn derive_usage(state: &State, item: &Item) -> Option<ItemUsage> {
         }
         Item::Output(label) if checkpoint_copies::is_dropped(state, label) => return None,
         Item::Output(label) if batch_copies::is_of_finished_job(state, label) => return None,
+        Item::Output(label) if label.is_data() => {
+            let owner = Some(crate::stored_trees::owner_of(state, label)?);
+            return Some(ItemUsage { owner, ..ItemUsage::default() });
+        }
         Item::Output(label) => (label.job, is_running(state, label.job, label.task, label.attempt)),
         Item::Log(stream) => {
             (stream.job, is_running(state, stream.job, stream.task, stream.attempt))

@@ -16,6 +16,7 @@
 //! | `keys` | storing a sealing key, and fetching it from another coordinator |
 //! | `repair` | executing the plan: after a start, a change or damage, and periodically |
 //! | `uncopied`, `recopy` | finding data that only nodes have; requesting lost copies from nodes |
+//! | `relabel` | storing named data on two coordinators before it is acknowledged |
 //! | `quorum` | storing a new item on a majority before it is acknowledged |
 //! | `promotion`, `removal` | the checks before a coordinator gains or loses its vote |
 //! | `report` | the summary for `yard cluster status` |
@@ -34,6 +35,7 @@ mod promotion;
 mod pull;
 mod quorum;
 mod recopy;
+mod relabel;
 mod removal;
 mod repair;
 mod report;
@@ -42,13 +44,12 @@ mod survey;
 mod uncopied;
 
 pub(crate) use inventory::serve_inventory;
-pub(crate) use item::{
-    EVACUATED_COPY_VERSION, Item, ItemKind, code_of_unfinished_jobs, serving_nodes,
-};
+pub(crate) use item::{EVACUATED_COPY_VERSION, Item, ItemKind, code_of_unfinished_jobs};
 pub(crate) use keys::{fetch_and_store_key, request_key_from_peers, store_key};
 pub(crate) use promotion::PromotionChecks;
 pub(crate) use pull::merge_attempts;
 pub(crate) use quorum::{QuorumOutcome, replicate_code, replicate_key};
+pub(crate) use relabel::{copy_tree, find_holders, store_twice};
 pub(crate) use removal::{DrainOutcome, DrainStatus};
 pub(crate) use repair::{run, serve_repair};
 pub(crate) use report::{replication_status, summarize_affected_jobs};

@@ -17,9 +17,11 @@ use crate::limits::REPLICATION_CALL_FAILURES_MAX;
 use crate::log_replicas::{ReplicaPiece, StreamId};
 use crate::member::LocalCoordinator;
 use crate::peers::PeerError;
+use crate::stored_trees;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use yard_common::id::{AllocationId, MemberId};
+use yard_coordinator_files::bundles::{EvacuationQuota, NewCopy};
 
 /// The coordinators that one repair pulls from: their failures, and data fetched from them.
 #[derive(Default)]
@@ -77,7 +79,7 @@ pub(super) async fn pull_item(
                 pull_code(local, holder, (*owner, *manifest_hash), code_use).await
             }
             Item::Output(label) => {
-                pull_output(local, holder, survey, (surveyed, label), &mut sources.retentions).await
+                pull_output(local, holder, (surveyed, label), &mut sources.retentions).await
             }
             Item::Log(stream) => {
                 pull_log(local, holder, (surveyed, *stream), survey.local_version(surveyed)).await
@@ -132,7 +134,13 @@ async fn pull_code(
     }
     let item = Item::Code(owner, manifest_hash);
     let mut archive = ArchiveReader::new(local, from, &item);
-    let ArchiveHeader { manifest_bytes, contents, ranges } = archive.read_header().await?;
+    let ArchiveHeader { manifest_bytes, manifest, data_offset } = archive.read_header().await?;
+    let contents = manifest.contents();
+    let ranges = contents.iter().scan(data_offset, |end, content| {
+        let start = std::mem::replace(end, end.saturating_add(content.len));
+        Some(start..*end)
+    });
+    let ranges: Vec<_> = ranges.collect();
     let missing_positions = match code_use {
         CodeUse::FinishedJobsOnly { .. } => bundles.find_missing(owner, contents.clone()).await?,
         CodeUse::Required => bundles.verify_and_find_missing(owner, contents.clone()).await?,
@@ -143,32 +151,24 @@ async fn pull_code(
         missing_contents.push(contents[position as usize]);
         missing_ranges.push(ranges[position as usize].clone());
     }
-    let output_label = None;
-    let upload = match code_use {
+    let mut upload = match code_use {
         CodeUse::FinishedJobsOnly { last_used_wall_ms } => {
-            let retention = None;
             bundles
-                .begin_replica(
-                    owner,
-                    manifest_bytes,
-                    missing_contents,
-                    output_label,
-                    retention,
-                    last_used_wall_ms,
-                )
+                .begin_replica(owner, manifest_bytes, missing_contents, last_used_wall_ms)
                 .await?
         }
-        CodeUse::Required => {
-            bundles.begin_upload(owner, manifest_bytes, missing_contents, output_label).await?
-        }
+        CodeUse::Required => bundles.begin_upload(owner, manifest_bytes, missing_contents).await?,
     };
-    archive.copy_ranges(missing_ranges, upload).await
+    let mut ranges = source::join_adjacent(missing_ranges);
+    while let Some(data) = archive.read_next(&mut ranges).await? {
+        upload.write(data).await?;
+    }
+    Ok(upload.finish().await?)
 }
 
 async fn pull_output(
     local: &LocalCoordinator,
     from: MemberId,
-    survey: &Survey,
     (surveyed, label): (&SurveyedItem, &CopyLabel),
     retentions: &mut RetentionCache,
 ) -> Result<(), ReplicationError> {
@@ -180,12 +180,8 @@ async fn pull_output(
         return Ok(());
     }
     // The job may have been removed since the survey.
-    let job_exists = {
-        let (_, state) = local.raft.state();
-        state.jobs.contains(label.job)
-    };
-    let owner = survey.state.jobs.get(label.job).map(|job| job.owner);
-    let Some(owner) = owner.filter(|_| job_exists) else { return Ok(()) };
+    let (_, state) = local.raft.state();
+    let Some(owner) = stored_trees::owner_of(&state, label) else { return Ok(()) };
     let retention = if is_evacuated {
         Some(
             retentions
@@ -196,15 +192,34 @@ async fn pull_output(
     } else {
         None
     };
-    let mut archive = ArchiveReader::new(local, from, &surveyed.item);
-    let ArchiveHeader { manifest_bytes, contents, ranges } = archive.read_header().await?;
-    let label = Some(label.clone());
-    let last_used_wall_ms = surveyed.last_used_wall_ms;
-    let upload = local
-        .output_copies
-        .begin_replica(owner, manifest_bytes, contents, label, retention, last_used_wall_ms)
-        .await?;
-    archive.copy_ranges(ranges, upload).await
+    let copy = NewCopy {
+        owner,
+        label: label.clone(),
+        retention,
+        quota: EvacuationQuota::All,
+        stored_wall_ms: Some(surveyed.last_used_wall_ms),
+        may_share: stored_trees::may_share_segments(&state),
+    };
+    pull_tree(local, from, &surveyed.item, copy).await
+}
+
+/// Stores the copy `item` of another coordinator as `copy`. Reads only the missing segments.
+pub(super) async fn pull_tree(
+    local: &LocalCoordinator,
+    from: MemberId,
+    item: &Item,
+    copy: NewCopy,
+) -> Result<(), ReplicationError> {
+    let mut archive = ArchiveReader::new(local, from, item);
+    let ArchiveHeader { manifest_bytes, manifest, data_offset } = archive.read_header().await?;
+    let mut upload = local.output_copies.begin_tree(copy, manifest_bytes, manifest).await?;
+    let ranges = upload.missing_ranges().into_iter();
+    let ranges = ranges.map(|range| data_offset + range.start..data_offset + range.end);
+    let mut ranges = source::join_adjacent(ranges.collect());
+    while let Some(data) = archive.read_next(&mut ranges).await? {
+        upload.write(data).await?;
+    }
+    Ok(upload.finish().await?)
 }
 
 /// Extends the local replica of a log stream up to the end offset that the survey found. Also

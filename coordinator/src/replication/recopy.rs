@@ -1,9 +1,5 @@
 //! Asks nodes to send outputs and logs again when the coordinators have lost their copies, through
 //! damage or in a restore.
-//!
-//! **Invariant.** A copy that a coordinator has evicted to free space is not requested again,
-//! except once after a restore. Otherwise each requested copy would evict another one, which would
-//! be requested in turn, forever.
 
 use super::ReplicationError;
 use super::item::serving_nodes;

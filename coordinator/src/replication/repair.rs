@@ -6,7 +6,7 @@
 //! jobs cannot start without it. A *leaving* coordinator is one that is being removed.
 
 use super::inventory::wait_for_applied_index;
-use super::item::{Item, ItemKind, code_of_unfinished_jobs, serving_nodes};
+use super::item::{Item, ItemKind, code_of_unfinished_jobs};
 use super::plan::pull_targets;
 use super::pull::PullSources;
 use super::source::coordinator_address;
@@ -60,19 +60,12 @@ pub(crate) async fn run(local: Arc<LocalCoordinator>, stop: CancellationToken) {
     }
 }
 
-/// Deletes expired code and output copies. Code that is still in use is kept. An output copy may be
-/// evicted early only if its node still serves the original, since any other copy may be the last
-/// one.
+/// Deletes expired code and output copies. Code that is still in use is kept.
 async fn apply_retention(local: &LocalCoordinator) -> Result<(), ReplicationError> {
     let (_, state) = local.raft.state();
-    let find_in_use =
-        move || Ok::<_, io::Error>((code_of_unfinished_jobs(&state), serving_nodes(&state)));
-    let (needed_code, serving_node_ids) = run_blocking(&*local.env, find_in_use).await?;
-    local.code_bundles.collect_garbage(needed_code).await?;
-    local.output_copies.set_serving_nodes(serving_node_ids).await?;
-    // The argument lists the code to protect from eviction, and this store holds no code.
-    let no_needed_code = BTreeSet::new();
-    Ok(local.output_copies.collect_garbage(no_needed_code).await?)
+    let find_in_use = move || Ok::<_, io::Error>(code_of_unfinished_jobs(&state));
+    local.code_bundles.collect_garbage(run_blocking(&*local.env, find_in_use).await?).await?;
+    Ok(local.output_copies.remove_expired_copies().await?)
 }
 
 /// Runs a repair at the start, after damage, after a change of the membership, on request, and

@@ -3,7 +3,7 @@
 //! here.
 
 use super::{Item, ReplicationError};
-use crate::bundles::{CopyLabel, EvacuatedCopy, EvacuationMetadata, Upload};
+use crate::bundles::{CopyLabel, EvacuatedCopy, EvacuationMetadata};
 use crate::env::run_blocking;
 use crate::limits::EVACUATED_LIST_BYTES_MAX;
 use crate::log_replicas::StreamEnd;
@@ -11,13 +11,14 @@ use crate::member::LocalCoordinator;
 use crate::peers::PeerError;
 use bytes::{Bytes, BytesMut};
 use std::collections::BTreeMap;
+use std::collections::VecDeque;
 use std::io;
 use std::ops::Range;
 use std::sync::Arc;
 use yard_common::id::MemberId;
 use yard_proto::internal::{ReadLogReplicaRequest, ReadOutputRequest};
 use yard_proto::v1::LogStream;
-use yard_runtime::archive::{ContentId, Manifest, manifest_byte_range};
+use yard_runtime::archive::{Manifest, manifest_byte_range};
 
 /// A piece of an item.
 #[derive(Default)]
@@ -155,10 +156,9 @@ pub(super) struct ArchiveReader<'a> {
 pub(super) struct ArchiveHeader {
     /// The encoded manifest.
     pub(super) manifest_bytes: Bytes,
-    /// The hash and length of each distinct file content.
-    pub(super) contents: Vec<ContentId>,
-    /// The byte range of each of `contents` in the stream.
-    pub(super) ranges: Vec<Range<u64>>,
+    pub(super) manifest: Manifest,
+    /// The offset in the stream at which the contents begin.
+    pub(super) data_offset: u64,
 }
 
 impl<'a> ArchiveReader<'a> {
@@ -185,39 +185,30 @@ impl<'a> ArchiveReader<'a> {
             let data = self.read_start_of_range(bytes.len() as u64..u64::MAX).await?;
             bytes.extend_from_slice(&data);
         };
-        let mut offset = range.end as u64;
+        let data_offset = range.end as u64;
         let manifest_bytes = bytes.freeze().slice(range);
         let bytes_to_parse = manifest_bytes.clone();
         let expected_hash = self.buffered_chunk.manifest_hash.clone();
         let parse = move || {
             let is_intact = Manifest::hash_of(&bytes_to_parse)[..] == expected_hash[..];
             let manifest = Manifest::from_bytes(&bytes_to_parse).ok().filter(|_| is_intact);
-            Ok::<_, io::Error>(manifest.map(|manifest| manifest.contents()))
+            Ok::<_, io::Error>(manifest)
         };
-        let contents = run_blocking(&*self.local_coordinator.env, parse).await?;
-        let contents = contents.ok_or(ReplicationError::NoCopy(from))?;
-        let mut ranges = Vec::with_capacity(contents.len());
-        for content in &contents {
-            ranges.push(offset..offset.saturating_add(content.len));
-            offset = offset.saturating_add(content.len);
-        }
-        Ok(ArchiveHeader { manifest_bytes, contents, ranges })
+        let manifest = run_blocking(&*self.local_coordinator.env, parse).await?;
+        let manifest = manifest.ok_or(ReplicationError::NoCopy(from))?;
+        Ok(ArchiveHeader { manifest_bytes, manifest, data_offset })
     }
 
-    /// Writes these ranges of the stream to an upload, which checks their hashes.
-    pub(super) async fn copy_ranges(
+    /// Reads the next bytes of `ranges`, and removes them from it; `None` at the end.
+    pub(super) async fn read_next(
         &mut self,
-        ranges: Vec<Range<u64>>,
-        mut upload: Upload,
-    ) -> Result<(), ReplicationError> {
-        for mut range in join_adjacent(ranges) {
-            while !range.is_empty() {
-                let data = self.read_start_of_range(range.clone()).await?;
-                range.start += data.len() as u64;
-                upload.write(data).await?;
-            }
-        }
-        Ok(upload.finish().await?)
+        ranges: &mut VecDeque<Range<u64>>,
+    ) -> Result<Option<Bytes>, ReplicationError> {
+        while ranges.pop_front_if(|range| range.is_empty()).is_some() {}
+        let Some(range) = ranges.front_mut() else { return Ok(None) };
+        let data = self.read_start_of_range(range.clone()).await?;
+        range.start += data.len() as u64;
+        Ok(Some(data))
     }
 
     /// Reads the first bytes of a range: at least one, and at most one chunk.
@@ -237,7 +228,7 @@ impl<'a> ArchiveReader<'a> {
     }
 }
 
-fn join_adjacent(ranges: Vec<Range<u64>>) -> Vec<Range<u64>> {
+pub(super) fn join_adjacent(ranges: Vec<Range<u64>>) -> VecDeque<Range<u64>> {
     let mut joined: Vec<Range<u64>> = Vec::new();
     for range in ranges {
         match joined.last_mut() {
@@ -245,7 +236,7 @@ fn join_adjacent(ranges: Vec<Range<u64>>) -> Vec<Range<u64>> {
             Some(_) | None => joined.push(range),
         }
     }
-    joined
+    joined.into()
 }
 
 /// Fetches and caches the retention records of evacuated copies, which protect those copies from

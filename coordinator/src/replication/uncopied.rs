@@ -162,7 +162,8 @@ pub(super) async fn query_node(
         return None;
     }
     let mut present_positions = BTreeSet::new();
-    for batch_start in (0..items.len()).step_by(UNCOPIED_REQUEST_ITEMS_MAX) {
+    // Even without items, the node must respond.
+    for batch_start in (0..items.len().max(1)).step_by(UNCOPIED_REQUEST_ITEMS_MAX) {
         let batch = items[batch_start..].iter().take(UNCOPIED_REQUEST_ITEMS_MAX);
         let request = FindUncopiedRequest {
             items: batch.map(uncopied_item_to_proto).collect(),

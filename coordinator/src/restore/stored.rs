@@ -62,6 +62,7 @@ pub(super) async fn restore_stored_data(
         ),
         logs: LogReplicas::new(dir.log_replicas.clone(), Arc::clone(env)),
         restored_wall_ms: env.wall_ms(),
+        may_share: crate::stored_trees::may_share_segments(state),
     });
     receiver.database_sink = Some(database_sink(dir.history.clone(), &**env));
     let mut source_dirs = options.previous_data_dirs.clone();
@@ -80,7 +81,9 @@ pub(super) async fn restore_stored_data(
     for source_dir in &source_dirs {
         let scanned_files = scan_stored_files(source_dir);
         scanned_files.send_code(&mut receiver, &code_bundle_ids).await;
-        let should_restore_job = |job| state.jobs.contains(job) || lost_jobs.contains(job);
+        let should_restore_job = |job| {
+            job == bundles::NAMED_DATA_JOB || state.jobs.contains(job) || lost_jobs.contains(job)
+        };
         scanned_files.send_logs_and_output_copies(&mut receiver, should_restore_job).await;
         offline_database_pages(&DataDir::new(source_dir).history)
             .for_each(|page| receiver.receive_database_page(page));
@@ -110,5 +113,6 @@ pub(super) async fn restore_stored_data(
         );
     }
     let jobs_with_copies = receiver.outcomes.intact_items.iter().filter_map(|key| key.job());
-    Ok((report, jobs_with_copies.filter(|job| !state.jobs.contains(*job)).collect()))
+    let is_lost = |job: &JobId| *job != bundles::NAMED_DATA_JOB && !state.jobs.contains(*job);
+    Ok((report, jobs_with_copies.filter(is_lost).collect()))
 }

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use yard_common::id::{AttemptNumber, JobId, NodeId, PrincipalId};
 use yard_coordinator::env::{MemoryDisk, TestEnv};
 use yard_coordinator_files::bundles::{BundleStore, CopyLabel, OUTPUT_STORE_SETTINGS};
+use yard_coordinator_files::bundles::{EvacuationQuota, NewCopy};
 use yard_runtime::archive::{ContentId, Entry, EntryKind, Manifest};
 
 const FILES_PER_OUTPUT: u32 = 10;
@@ -112,14 +113,20 @@ async fn encode_output_copy(job: JobId, task: u32) -> Vec<u8> {
     let store = BundleStore::new(
         "/".into(),
         Arc::new(TestEnv::new(disk.clone(), seed, wall_ms)),
-        OUTPUT_STORE_SETTINGS,
+        OUTPUT_STORE_SETTINGS.with_evacuated_bytes_max(u64::MAX),
     );
     let label =
         CopyLabel { job, task, attempt: AttemptNumber(1), node: NodeId(0), name: "m".into() };
     let store_copy = async {
-        let mut upload = store
-            .begin_upload(COPY_OWNER, manifest.to_bytes().into(), manifest.contents(), Some(label))
-            .await?;
+        let copy = NewCopy {
+            owner: COPY_OWNER,
+            label,
+            retention: None,
+            quota: EvacuationQuota::All,
+            stored_wall_ms: None,
+            may_share: false,
+        };
+        let mut upload = store.begin_tree(copy, manifest.to_bytes().into(), manifest).await?;
         upload.write(contents.concat().into()).await?;
         upload.finish().await
     };

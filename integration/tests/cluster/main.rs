@@ -105,6 +105,7 @@ mod stack_sampling;
 mod stacks;
 mod stall;
 mod steps;
+mod store;
 mod stored_data;
 mod submission;
 mod task_files;

@@ -5,6 +5,7 @@
 //!   For example, [`pool_id`] and [`node_id`] resolve a name in a request to its id.
 //! - [`wire`] encodes core types as size-limited CBOR payloads of internal messages.
 //! - [`detail`] builds what an agent needs to run an assignment, such as the launch spec.
+//! - [`vm_disk`] finds the paths of a pool's VMs that outlive them.
 //! - [`instance`] defines the payloads of a service instance's stream.
 //! - [`GangLinkEnds`] identifies the two ends of a connection between the shims of a gang.
 //! - `limits` has the limits that this crate enforces.
@@ -47,6 +48,7 @@ mod watchdog;
 pub mod detail;
 pub mod instance;
 mod limits;
+pub mod vm_disk;
 pub mod wire;
 
 pub use checkpoint::task_checkpoint;

@@ -6,6 +6,8 @@ use crate::digest::{Hash, Sha256};
 use minicbor::bytes::ByteVec;
 use minicbor::{Decode, Encode};
 use std::collections::{HashMap, HashSet};
+use std::fs::Metadata;
+use std::os::unix::fs::MetadataExt;
 
 /// The longest path that Linux accepts: `PATH_MAX` without the terminating NUL.
 const PATH_BYTES_MAX: usize = 4_095;
@@ -30,6 +32,30 @@ pub struct Manifest {
     /// Aligns the first content, so that it can be a reflink of its file.
     #[n(3)]
     padding: Option<ByteVec>,
+    /// The attributes of each of `entries`. Code has none, so that its hash depends only on the
+    /// contents.
+    #[n(4)]
+    attributes: Option<Vec<Attributes>>,
+}
+
+/// The modification time and the mode of an entry.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct Attributes {
+    /// In milliseconds since 1970.
+    #[n(0)]
+    pub modified_wall_ms: u64,
+    /// The permission bits, without setuid, setgid and the sticky bit.
+    #[n(1)]
+    pub mode: u16,
+}
+
+impl Attributes {
+    pub(super) fn of(metadata: &Metadata) -> Attributes {
+        let time_ms = metadata.mtime().saturating_mul(1_000);
+        let time_ms = time_ms.saturating_add(metadata.mtime_nsec() / 1_000_000);
+        let mode = (metadata.mode() & 0o777) as u16;
+        Attributes { modified_wall_ms: time_ms.try_into().unwrap_or(0), mode }
+    }
 }
 
 /// One file, directory or symlink.
@@ -126,7 +152,20 @@ impl Manifest {
         Ok(manifest)
     }
 
-    /// Adds the hashes of the chunks, which `chunk_hashes` has for each chunked content.
+    /// Adds the attributes of all entries, in the order of [`Manifest::entries`].
+    #[must_use]
+    pub fn with_attributes(self, attributes: Vec<Attributes>) -> Manifest {
+        Manifest { attributes: Some(attributes), ..self }
+    }
+
+    /// The attributes of the entry with this index, if the manifest has any.
+    #[must_use]
+    pub fn attributes(&self, index: usize) -> Option<Attributes> {
+        self.attributes.as_ref()?.get(index).copied()
+    }
+
+    /// Adds the hashes of the chunks, which `chunk_hashes` has for each chunked content. This
+    /// aligns the first content, so nothing may be added afterwards.
     #[doc(hidden)]
     #[must_use]
     pub fn with_chunk_hashes(mut self, chunk_hashes: &HashMap<ContentId, Vec<Hash>>) -> Manifest {

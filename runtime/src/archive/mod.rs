@@ -1,6 +1,7 @@
-//! Archives: a directory encoded as one byte stream. They transfer the code and the outputs of a
-//! job. An archive's *manifest* lists the directory's entries. A *content* is the bytes of a file;
-//! identical files share one content.
+//! Archives: a directory encoded as one byte stream. Code, outputs, checkpoints and named data are
+//! stored and transferred in this form. An archive's *manifest* lists the directory's entries. A
+//! *content* is the bytes of a file; identical files share one content. A [`Segment`] is a range of
+//! the contents that archives can share.
 //!
 //! ```text
 //!   magic | length of the manifest | manifest | each content once, in the order of the manifest
@@ -10,27 +11,30 @@
 //! whose paths have no meaning (docs/adr/checkpoints.md). To unpack such a part, append them to its
 //! stream.
 //!
-//! **Invariants.** The same files give the same stream on every machine, since the stream has no
-//! owners or timestamps. So a transfer can resume at any offset, from any source. All contents that
-//! are read are verified by their hashes. Unpacking writes only below the target directory, and
-//! follows no symlink from the stream.
+//! **Invariants.** A manifest determines its stream, so a transfer can resume at any offset, from
+//! any source. All contents that are read are verified by their hashes. Unpacking writes only below
+//! the target directory, and follows no symlink from the stream.
 
 mod build;
 mod check;
 mod chunk;
+mod directory;
 mod file_hashes;
 mod manifest;
 mod read;
+mod segment;
 mod unpack;
 
 pub use build::{build_manifest, hash_file, write_contents, write_contents_with_overrides};
 pub use check::StreamChecker;
 #[doc(hidden)]
 pub use chunk::{CHUNK_BYTES, CHUNKED_BYTES_MIN, Chunk, ContentHasher};
+pub use directory::{DirectoryArchive, ScanMode};
 #[doc(hidden)]
 pub use file_hashes::{FileHash, hash_files};
-pub use manifest::{ContentId, Entry, EntryKind, Manifest, ManifestError};
+pub use manifest::{Attributes, ContentId, Entry, EntryKind, Manifest, ManifestError};
 pub use read::{StreamReader, manifest_byte_range};
+pub use segment::{Segment, SegmentFilter};
 pub use unpack::unpack;
 
 use crate::digest::Hash;

@@ -183,3 +183,64 @@ fn shared_contents_are_read_from_the_archives_that_follow() {
     let without_shared = unpack(&main[..], &target.path().join("part"), MANIFEST_BYTES_MAX);
     assert!(matches!(without_shared, Err(ArchiveError::Stream(_))), "{without_shared:?}");
 }
+
+fn scan(root: &Path, mode: ScanMode) -> Result<DirectoryArchive, ArchiveError> {
+    DirectoryArchive::scan(root, mode, &|_, _| {})
+}
+
+#[test]
+fn a_changed_file_changes_only_its_own_segments() {
+    let source = tempfile::tempdir().unwrap();
+    let write = |name: &str, data: &[u8]| std::fs::write(source.path().join(name), data).unwrap();
+    let mut large: Vec<u8> = (0..2 * CHUNK_BYTES + 5).map(|index| (index / 4_099) as u8).collect();
+    write("m", &large);
+    (0..200u8).for_each(|index| write(&format!("s{index:03}"), &[index; 100_000]));
+    write("empty", b"");
+    let before = scan(source.path(), ScanMode::Output).unwrap();
+    large[CHUNK_BYTES as usize + 1] ^= 1;
+    write("m", &large);
+    write("s100-new", b"inserted");
+    let after = scan(source.path(), ScanMode::Output).unwrap();
+    let is_new = |segment: &&Segment| before.segments().iter().all(|old| old.id != segment.id);
+    assert!(after.segments().len() > 8, "{}", after.segments().len());
+    assert_eq!(after.segments().iter().filter(is_new).count(), 2);
+    let mut stream = after.prefix().to_vec();
+    for (position, segment) in after.segments().iter().enumerate() {
+        let mut data = after.read_segment(position).unwrap();
+        assert_eq!(stream.len() as u64, after.prefix().len() as u64 + segment.offset);
+        stream.extend_from_slice(&data);
+        assert!(segment.verify(&data));
+        data[0] ^= 1;
+        assert!(!segment.verify(&data));
+    }
+    StreamReader::open(&stream[..], 1 << 20).unwrap().verify_remaining().unwrap();
+    // Pieces of any size pass the same bytes.
+    let contents = bytes::Bytes::from(stream).split_off(after.prefix().len());
+    let mut filter = SegmentFilter::new(after.segments(), &[1, 2, 5]);
+    let pieces = contents.chunks(3_000_001).flat_map(|it| filter.select(&contents.slice_ref(it)));
+    let expected = [1, 2, 5].map(|position| after.read_segment(position).unwrap());
+    assert!(pieces.collect::<Vec<_>>().concat() == expected.concat() && filter.is_finished());
+}
+
+#[test]
+fn an_upload_follows_links_that_leave_it_and_refuses_what_a_download_would_lose() {
+    let base = tempfile::tempdir().unwrap();
+    let root = base.path().join("snapshot");
+    std::fs::create_dir(&root).unwrap();
+    std::fs::write(base.path().join("blob"), "weights").unwrap();
+    std::fs::write(root.join("config"), "{}").unwrap();
+    let link = |target: &Path, name| std::os::unix::fs::symlink(target, root.join(name)).unwrap();
+    link("../blob".as_ref(), "model");
+    link(&root.join("config"), "alias");
+    let kinds = |mode| -> Vec<EntryKind> {
+        let archive = scan(&root, mode).unwrap();
+        archive.manifest().entries().iter().map(|entry| entry.kind.clone()).collect()
+    };
+    let [alias, _, model] = kinds(ScanMode::Upload).try_into().unwrap();
+    assert_eq!(alias, EntryKind::Link(b"config".into()));
+    assert!(matches!(model, EntryKind::File { content, .. } if content.len == 7));
+    assert_eq!(kinds(ScanMode::Output)[2], EntryKind::Link(b"../blob".into()));
+    link("nowhere".as_ref(), "broken");
+    let error = scan(&root, ScanMode::Upload).unwrap_err();
+    assert!(error.to_string().ends_with("broken"), "{error}");
+}

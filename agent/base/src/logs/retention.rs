@@ -10,7 +10,8 @@
 //!
 //! The attempt's directory normally expires when the guarantee ends. If `logs.keep` is longer than
 //! `FINISHED_JOB_RETENTION_MS`, the directory stays for the extra time too, without a guarantee.
-//! *Undeclared files*, which the job wrote outside its outputs, have their own expiry time.
+//! *Undeclared files*, which the job wrote outside its outputs, have their own expiry time. So may
+//! an output. One that is not yet *released* (see [`OutputRecord::held_outputs`]) outlives the logs.
 //!
 //! A finished attempt is *removable* if it has only logs, or if its guarantee has ended. When the
 //! disk fills up, removable attempts are removed early, oldest first.
@@ -25,7 +26,7 @@ use crate::limits::{
     FILE_ENTRIES_SCAN_MAX, FINISHED_JOB_RETENTION_MS, LOG_DISK_PERCENT_MAX,
     LOG_GUARANTEED_DISK_PERCENT, LOG_REMOVAL_BATCH_MAX,
 };
-use crate::output_record::OutputRecord;
+use crate::output_record::{self, OutputRecord};
 use crate::output_size::{directory_size, has_no_files};
 use crate::own_files::{ATTEMPT_LOGS, JOB_LOGS};
 use crate::paths::{OUTPUTS_DIR, Paths, parse_assignment_tag};
@@ -116,17 +117,47 @@ impl Retention {
             for attempt_dir in attempt_dirs_of(&job_dir) {
                 let record = OutputRecord::read(&attempt_dir);
                 let guarantee_end_wall_ms = kept_until_wall_ms(&attempt_dir, record.as_ref());
-                if guarantee_end_wall_ms.saturating_add(extra_retention_ms) < wall_ms(now) {
-                    self.remove_attempt(&scan_attempt(attempt_dir), &mut freed);
-                } else if let Some(undeclared) = record.and_then(|record| record.undeclared_files)
-                    && undeclared.expires_at_wall_ms < wall_ms(now)
+                let have_logs_expired =
+                    guarantee_end_wall_ms.saturating_add(extra_retention_ms) < wall_ms(now);
+                if have_logs_expired && !holds_outputs(&attempt_dir, record.as_ref(), wall_ms(now))
                 {
-                    self.remove_via_trash(&attempt_dir.join(OUTPUTS_DIR).join(undeclared.name));
+                    self.remove_attempt(&scan_attempt(attempt_dir), &mut freed);
+                } else if let Some(record) = record {
+                    self.remove_expired_parts(
+                        &attempt_dir,
+                        &record,
+                        have_logs_expired,
+                        wall_ms(now),
+                    );
                 }
             }
             self.remove_job_dir_if_unused(&job_dir, now);
         }
         Ok(freed)
+    }
+
+    /// Removes the expired outputs, undeclared files and logs of an attempt that stays.
+    fn remove_expired_parts(
+        &self,
+        attempt_dir: &Path,
+        record: &OutputRecord,
+        have_logs_expired: bool,
+        now_wall_ms: u64,
+    ) {
+        let names = record.outputs.iter().map(|output| &output.name);
+        let names = names.chain(record.undeclared_files.iter().map(|files| &files.name));
+        for name in names.filter(|name| record.expiry_wall_ms(name) < now_wall_ms) {
+            self.remove_via_trash(&attempt_dir.join(OUTPUTS_DIR).join(name));
+        }
+        if have_logs_expired {
+            let entries = fs::read_dir(attempt_dir).into_iter().flatten().flatten();
+            let is_kept = |entry: &DirEntry| {
+                entry.file_name() == OUTPUTS_DIR || entry.file_name() == output_record::FILE_NAME
+            };
+            for entry in entries.filter(|entry| !is_kept(entry)) {
+                self.remove_via_trash(&entry.path());
+            }
+        }
     }
 
     /// Removes the oldest removable attempts while more than `LOG_DISK_PERCENT_MAX` of the disk's
@@ -407,6 +438,12 @@ fn has_outputs(attempt_dir: &Path) -> bool {
     output_dirs_of(attempt_dir).any(|output| !has_no_files(&output))
 }
 
+/// Whether an attempt has files in an output that the node must keep.
+fn holds_outputs(attempt_dir: &Path, record: Option<&OutputRecord>, now_wall_ms: u64) -> bool {
+    let mut held = record.into_iter().flat_map(|record| record.held_outputs(now_wall_ms));
+    held.any(|output| !has_no_files(&attempt_dir.join(OUTPUTS_DIR).join(&output.name)))
+}
+
 fn output_dirs_of(attempt_dir: &Path) -> impl Iterator<Item = PathBuf> + use<> {
     fs::read_dir(attempt_dir.join(OUTPUTS_DIR))
         .into_iter()
@@ -420,9 +457,10 @@ fn output_dirs_of(attempt_dir: &Path) -> impl Iterator<Item = PathBuf> + use<> {
 fn removable_attempts(job_dir: &Path) -> impl Iterator<Item = FinishedAttempt> {
     let now_wall_ms = wall_ms(SystemTime::now());
     let is_removable = move |attempt_dir: &PathBuf| {
+        let record = OutputRecord::read(attempt_dir);
         !has_outputs(attempt_dir)
-            || kept_until_wall_ms(attempt_dir, OutputRecord::read(attempt_dir).as_ref())
-                < now_wall_ms
+            || kept_until_wall_ms(attempt_dir, record.as_ref()) < now_wall_ms
+                && !holds_outputs(attempt_dir, record.as_ref(), now_wall_ms)
     };
     attempt_dirs_of(job_dir).filter(is_removable).map(scan_attempt)
 }
@@ -494,7 +532,7 @@ fn used_percent(total: u64, free: u64) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::output_record::UndeclaredFiles;
+    use crate::output_record::{DeclaredOutput, UndeclaredFiles};
     use yard_common::id::AllocationId;
     use yard_core::agent::AssignmentId;
 
@@ -636,6 +674,36 @@ mod tests {
         };
         let expected = [(true, true), (true, false), (true, false), (false, false)];
         assert_eq!([3, 4, 20, 21].map(exist_after_days), expected);
+    }
+
+    #[test]
+    fn an_output_outlives_its_logs_until_it_is_released_or_expires() {
+        let node = test_node();
+        let path = node.create_logs(8, 1, DAY);
+        let in_days = |days: u32| node.now + days * DAY;
+        let output = |name: &str, expires_at_wall_ms| {
+            fs::create_dir_all(path.join("outputs").join(name)).unwrap();
+            fs::write(path.join("outputs").join(name).join("w"), "w").unwrap();
+            DeclaredOutput { name: name.into(), expires_at_wall_ms, ..Default::default() }
+        };
+        let mut record = OutputRecord {
+            kept_until_wall_ms: wall_ms(node.now - DAY),
+            assignment: AssignmentId { allocation: AllocationId(7), group_index: 0 },
+            login: None,
+            outputs: vec![output("model", None), output("plots", Some(wall_ms(in_days(5))))],
+            seals: Vec::new(),
+            undeclared_files: None,
+        };
+        OutputRecord::update(&path, |_| record.clone()).unwrap();
+        let exist_after_days = |days| {
+            node.retention.remove_oldest_until(|_| Ok(false)).unwrap();
+            node.retention.remove_expired(in_days(days)).unwrap();
+            ["0.out", "outputs/plots", "outputs/model"].map(|name| path.join(name).exists())
+        };
+        assert_eq!([1, 400].map(exist_after_days), [[false, true, true], [false, false, true]]);
+        record.outputs[0].is_released = true;
+        OutputRecord::update(&path, |_| record).unwrap();
+        assert_eq!(exist_after_days(400), [false; 3]);
     }
 
     #[test]

@@ -219,6 +219,7 @@ pub(super) fn describe_entry(
         kind: kind.into(),
         size_bytes: stat.stx_size,
         modified_wall_ms: seconds.saturating_mul(1_000).saturating_add(millis),
+        mode: Some(u32::from(stat.stx_mode & 0o777)),
     })
 }
 

@@ -364,6 +364,10 @@ async fn dispatch_without_input(
             retained_output::handle_list_sizes(session, request, replies).await
         }
         Request::FindUncopied(request) => uncopied::handle_request(session, request, replies).await,
+        Request::Evacuate(_) => {
+            let response = super::output::evacuate_on_demand(session).await;
+            Ok(replies.send(Reply::Evacuated(response)).await?)
+        }
         Request::ListExports(request) => {
             file_server_exports::handle_request(session, request, replies).await
         }

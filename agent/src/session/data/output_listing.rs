@@ -1,6 +1,7 @@
 //! Lists the outputs that a node keeps, for `yard show` and `yard run`. Also lists **undeclared
 //! files**: new files in a job's working directory that belong to no declared output.
 
+use crate::limits::REPLICA_COUNT;
 use crate::output_verifier::INTERRUPTED_OUTPUT_NOTE;
 use std::cmp::Reverse;
 use std::fs;
@@ -12,6 +13,7 @@ use yard_agent_base::output_size::{
     DirectorySize, EntryKind, directory_size, has_no_files, visit_entry_sizes,
 };
 use yard_agent_base::paths::Paths;
+use yard_agent_sys::wall_ms;
 use yard_common::id::{AttemptNumber, JobId, TaskIndex};
 use yard_common::limits::{OUTPUT_ROWS_MAX, UNDECLARED_OUTPUT_NAMES_MAX};
 use yard_proto::internal::{ListedOutput, OutputListing};
@@ -108,11 +110,21 @@ fn build_rows(
         if record.is_none() && AttemptLogs::new(paths, job, task, attempt).is_interrupted() {
             declared_output.collection_error = INTERRUPTED_OUTPUT_NOTE.into();
         }
+        if declared_output.expires_at_wall_ms.is_some_and(|expiry| expiry < wall_ms()) {
+            declared_output.collection_error =
+                "its `keep` period has ended, so it was deleted".into();
+        }
         if filter == RowFilter::All
             || !declared_output.collection_error.is_empty()
             || has_no_files(&outputs_dir.join(&name))
         {
+            // Once two coordinators have an output, the node keeps it only as long as the logs.
+            let is_redundant = declared_output.coordinators_with_copy.len() >= REPLICA_COUNT;
+            let logs_expiry =
+                record.filter(|_| is_redundant).map(|record| record.kept_until_wall_ms);
+            let expiries = [declared_output.expires_at_wall_ms, logs_expiry];
             listing.outputs.push(ListedOutput {
+                expires_wall_ms: expiries.into_iter().flatten().min().unwrap_or(u64::MAX),
                 copy_problem: declared_output.copy_error,
                 ..build_row(&name, &declared_output.collection_error)
             });

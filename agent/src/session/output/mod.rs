@@ -16,8 +16,8 @@ mod replicate;
 
 pub(crate) use evacuate::{BatchUpload, BatchUploader};
 pub(crate) use evacuate::{
-    EvacuationState, UploadFailure, copy_large_outputs_on_spot_vm, describe_uncopied_data,
-    is_spot_vm, upload_checkpoint_part,
+    CopyOutcome, EvacuationState, UploadFailure, copy_outputs, describe_uncopied_data,
+    evacuate_on_demand, upload_checkpoint_part,
 };
 pub(crate) use lost_logs::LostLogs;
 

@@ -14,6 +14,7 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 use yard_common::id::{JobId, PrincipalId};
+use yard_runtime::archive::Segment;
 use yard_runtime::archive::{ContentId, Manifest};
 use yard_runtime::digest::Hash;
 
@@ -25,6 +26,8 @@ pub struct ScannedDirectory {
     code_locations: BTreeMap<(PrincipalId, Hash), CodeLocation>,
     /// Each output copy, with the path and the summary of its bundle file.
     pub(super) copies: Vec<(CopyLabel, PathBuf, BundleSummary)>,
+    /// The bundle file of each segment of those copies, and the offset of its data.
+    segments: BTreeMap<(PrincipalId, Hash), (PathBuf, u64)>,
     /// Each checkpoint part in an agent's data directory, with the paths of its archives.
     pub(super) node_archives: Vec<(CopyLabel, Vec<PathBuf>)>,
     /// Each log replica, with the path of its file.
@@ -57,7 +60,12 @@ impl ScannedDirectory {
             scanned.code_bundle_paths.push(path);
         }
         for (path, summary) in scanned.scan_bundles(outputs_dir) {
-            scanned.copies.extend(summary.label.clone().map(|label| (label, path, summary)));
+            if let Some(label) = summary.label.clone() {
+                scanned.copies.push((label, path, summary));
+            } else if let Some((_, offset)) = summary.content_offsets.first() {
+                let parts: Vec<_> = summary.content_offsets.iter().map(|(part, _)| *part).collect();
+                scanned.segments.insert((summary.owner, Segment::id_of(&parts)), (path, *offset));
+            }
         }
         // A restore may run out of space, so the most important copies come first: evacuated ones,
         // whose nodes are gone, and then those of the latest jobs. Only evacuated copies have a
@@ -111,20 +119,7 @@ impl ScannedDirectory {
             if !is_new && (summary.retention.is_none() || receiver.has_evacuated_copy(label)) {
                 continue;
             }
-            let contents = summary.content_offsets.iter().map(|(content, _)| *content).collect();
-            let label = Some(label.clone());
-            let retention = summary.retention.clone();
-            receiver.begin_bundle(BundleHeader {
-                owner: summary.owner,
-                contents,
-                label,
-                retention,
-            });
-            let ranges = summary
-                .content_offsets
-                .iter()
-                .map(|(content, offset)| (&**path, *offset, content.len));
-            if let Err(error) = send_ranges(receiver, ranges.collect()).await {
+            if let Err(error) = self.send_copy(receiver, path, summary).await {
                 receiver.outcomes.failed_items.insert(key, error.to_string());
             }
         }
@@ -139,6 +134,40 @@ impl ScannedDirectory {
                 }
             }
         }
+    }
+
+    async fn send_copy(
+        &self,
+        receiver: &mut ItemReceiver,
+        path: &Path,
+        summary: &BundleSummary,
+    ) -> io::Result<()> {
+        let (list_id, list_offset) = summary.file_list()?;
+        let manifest = Manifest::from_bytes(&read_manifest_bytes(path, list_offset, list_id)?);
+        let contents = [vec![list_id], manifest.map_err(io::Error::other)?.contents()].concat();
+        let ranges = [vec![(path, list_offset, list_id.len)], self.data_ranges(path, summary)?];
+        let (label, retention) = (summary.label.clone(), summary.retention.clone());
+        receiver.begin_bundle(BundleHeader { owner: summary.owner, contents, label, retention });
+        send_ranges(receiver, ranges.concat()).await
+    }
+
+    /// The path, offset and length of each range that holds data of the copy in the file `path`.
+    pub(super) fn data_ranges<'a>(
+        &'a self,
+        path: &'a Path,
+        summary: &BundleSummary,
+    ) -> io::Result<Vec<(&'a Path, u64, u64)>> {
+        let Some(segments) = &summary.segments else {
+            let (list_id, list_offset) = summary.file_list()?;
+            let lens = summary.content_offsets[1..].iter().map(|(content, _)| content.len);
+            return Ok(vec![(path, list_offset + list_id.len, lens.fold(0, u64::saturating_add))]);
+        };
+        let locate = |segment: &ContentId| {
+            let (path, offset) = self.segments.get(&(summary.owner, segment.sha256))?;
+            Some((&**path, *offset, segment.len))
+        };
+        let ranges: Option<_> = segments.iter().map(locate).collect();
+        ranges.ok_or_else(|| io::Error::other("some of its data is not in the directory"))
     }
 
     /// Sends one code tree. Succeeds without sending anything if the directory lacks part of the

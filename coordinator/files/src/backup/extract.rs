@@ -6,6 +6,7 @@ use super::losses::{DataKind, Losses};
 use crate::bundles::{BundleSummary, CopyLabel, EvacuatedCopy};
 use crate::limits::BACKUP_MANIFEST_BYTES_MAX;
 use crate::log_replicas::StreamId;
+use std::collections::VecDeque;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, BufReader, Read, Seek, SeekFrom, Write};
 use std::path::{Path, PathBuf};
@@ -32,7 +33,7 @@ impl ScannedDirectory {
     ///
     /// Below `JOB/TASK.ATTEMPT/`, the paths are `node-ID/outputs/NAME/`, `node-ID/logs/` for
     /// evacuated logs, `checkpoint-NUMBER/part-POSITION/` for managed checkpoints, and `RANK.out`
-    /// and `RANK.err` for log replicas.
+    /// and `RANK.err` for log replicas. Named data is in `data/OWNER-HASH/`.
     pub fn extract(
         &self,
         target_dir: &Path,
@@ -63,7 +64,7 @@ impl ScannedDirectory {
             }
             let stream = match paths {
                 Some(paths) => concatenate(paths.iter().map(|path| Ok(fs::File::open(path)?))),
-                None => open_with_shared_archives(&copies_by_label, label),
+                None => open_with_shared_archives(self, &copies_by_label, label),
             };
             let outcome = stream.and_then(|stream| {
                 unpack(BufReader::new(stream), &destination, BACKUP_MANIFEST_BYTES_MAX)?;
@@ -92,6 +93,9 @@ impl ScannedDirectory {
 /// name is sanitized to keep the path inside that directory.
 pub(crate) fn relative_path_of(label: &CopyLabel) -> PathBuf {
     let CopyLabel { job, task, attempt, node, name } = label;
+    if label.data().is_some() {
+        return format!("data/{task}-{name}").into();
+    }
     if let Some(PartId { number, position, .. }) = label.checkpoint_part() {
         return format!("{job}/{task}.{attempt}/checkpoint-{number}/part-{position}").into();
     }
@@ -105,6 +109,7 @@ pub(crate) fn relative_path_of(label: &CopyLabel) -> PathBuf {
 
 /// The archive stream of a copy, followed by those of its shared archives.
 fn open_with_shared_archives(
+    scanned: &ScannedDirectory,
     copies: &CopiesByLabel<'_>,
     label: &CopyLabel,
 ) -> Result<Box<dyn Read>, Box<dyn Error>> {
@@ -114,7 +119,7 @@ fn open_with_shared_archives(
     });
     concatenate(std::iter::once(label).chain(&shared_labels).map(|label| {
         let (path, summary) = copies.get(label).ok_or("some of its files are not stored here")?;
-        open_copy(path, summary)
+        open_copy(scanned, path, summary)
     }))
 }
 
@@ -126,22 +131,35 @@ fn concatenate<R: Read + 'static>(
     })
 }
 
-/// Reads a copy from its bundle file. That file has the copy's file list (an archive manifest),
-/// followed by the files' data in archive order. So the archive stream can be rebuilt by putting a
-/// header in front of them.
-fn open_copy(path: &Path, summary: &BundleSummary) -> Result<impl Read + use<>, Box<dyn Error>> {
-    // The bundle's first entry is the file list.
-    let (list_content_id, list_offset) =
-        *summary.content_offsets.first().ok_or("the copy has no file list")?;
-    let archive_header =
-        Manifest::stream_prefix(&read_manifest_bytes(path, list_offset, list_content_id)?);
-    let mut file = fs::File::open(path)?;
-    let list_len = list_content_id.len;
-    file.seek(SeekFrom::Start(list_offset + list_len))?;
-    let file_entries = &summary.content_offsets[1..];
-    let data_len =
-        file_entries.iter().fold(0, |sum: u64, (content, _)| sum.saturating_add(content.len));
-    Ok(io::Cursor::new(archive_header).chain(file.take(data_len)))
+/// Rebuilds the archive stream of a copy from its bundle file and its segments.
+fn open_copy(
+    scanned: &ScannedDirectory,
+    path: &Path,
+    summary: &BundleSummary,
+) -> Result<impl Read + use<>, Box<dyn Error>> {
+    let (list_id, list_offset) = summary.file_list()?;
+    let prefix = Manifest::stream_prefix(&read_manifest_bytes(path, list_offset, list_id)?);
+    let ranges = scanned.data_ranges(path, summary)?.into_iter();
+    let ranges = ranges.map(|(path, offset, len)| (path.to_path_buf(), offset, len)).collect();
+    Ok(io::Cursor::new(prefix).chain(RangeReader { ranges, current: None }))
+}
+
+/// Reads ranges of files one after the other, with one file open at a time.
+struct RangeReader {
+    ranges: VecDeque<(PathBuf, u64, u64)>,
+    current: Option<io::Take<fs::File>>,
+}
+
+impl Read for RangeReader {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        while self.current.as_ref().is_none_or(|file| file.limit() == 0) {
+            let Some((path, offset, len)) = self.ranges.pop_front() else { return Ok(0) };
+            let mut file = fs::File::open(path)?;
+            file.seek(SeekFrom::Start(offset))?;
+            self.current = Some(file.take(len));
+        }
+        self.current.as_mut().map_or(Ok(0), |file| file.read(buffer))
+    }
 }
 
 fn extract_log(path: &Path, stream: StreamId, target_dir: &Path) -> io::Result<()> {

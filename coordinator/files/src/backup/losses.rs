@@ -1,5 +1,6 @@
 //! Data that a backup or a restore lacks, with the jobs that are affected.
 
+use crate::bundles::NAMED_DATA_JOB;
 use minicbor::{Decode, Encode};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -191,6 +192,15 @@ impl fmt::Display for Loss<'_> {
 /// Formats job ids as `job 8` or `jobs 3-5, 9`.
 #[must_use]
 pub fn format_job_list(jobs: &BTreeSet<JobId>) -> String {
+    if jobs.contains(&NAMED_DATA_JOB) {
+        let others = jobs.iter().copied().filter(|job| *job != NAMED_DATA_JOB).collect();
+        let suffix = if jobs.len() > 1 {
+            format!(", and {}", format_job_list(&others))
+        } else {
+            String::new()
+        };
+        return format!("named data{suffix}");
+    }
     let mut ranges: Vec<(u64, u64)> = Vec::new();
     for JobId(job) in jobs {
         match ranges.last_mut() {

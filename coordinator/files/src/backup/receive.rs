@@ -6,6 +6,7 @@ use super::frame::PartKind;
 use super::item::{BackedUpLogReplica, BundleHeader, ContentVerifier, ItemKey};
 use super::summary::BackupSummary;
 use crate::bundles::{BundleError, BundleStore, CopyLabel, Upload};
+use crate::bundles::{EvacuationQuota, NewCopy, TreeUpload};
 use crate::limits::BACKUP_MANIFEST_BYTES_MAX;
 use crate::log_replicas::{LogReplicas, Replica, ReplicaPiece, StreamId};
 use bytes::Bytes;
@@ -25,9 +26,10 @@ pub struct Stores {
     pub outputs: BundleStore,
     /// The store for log replicas.
     pub logs: LogReplicas,
-    /// When the restore ran. The retention periods of code and of non-evacuated copies restart at
-    /// this time.
+    /// When the restore ran. The retention period of code restarts at this time.
     pub restored_wall_ms: u64,
+    /// See [`NewCopy::may_share`].
+    pub may_share: bool,
 }
 
 /// The outcomes of all items that were received so far.
@@ -71,7 +73,12 @@ struct IncomingBundle {
     file_list_len: usize,
     /// The write to the store. It starts once the file list is complete, if the receiver has
     /// stores.
-    upload: Option<Upload>,
+    upload: Option<StoreWrite>,
+}
+
+enum StoreWrite {
+    Code(Box<Upload>),
+    Copy(Box<TreeUpload>),
 }
 
 impl ItemReceiver {
@@ -229,32 +236,41 @@ impl IncomingBundle {
         };
         let mut upload = match self.upload.take() {
             Some(upload) => upload,
-            None => {
-                let BundleHeader { owner, mut contents, label, retention } = self.header.clone();
-                let store = if label.is_some() { &stores.outputs } else { &stores.code };
-                let file_list = Bytes::copy_from_slice(&self.file_list);
-                // The first entry is the file list itself.
-                let contents = contents.split_off(1);
-                // Store the bundle as if it were copied from another coordinator, because that
-                // evicts nothing: the items that were restored earlier must stay.
-                store
-                    .begin_replica(
-                        owner,
-                        file_list,
-                        contents,
-                        label,
-                        retention,
-                        stores.restored_wall_ms,
-                    )
-                    .await?
-            }
+            None => self.begin_write(stores).await?,
         };
-        upload.write(data).await?;
-        if self.verifier.has_verified_all() {
-            return upload.finish().await;
+        match &mut upload {
+            StoreWrite::Code(upload) => upload.write(data).await?,
+            StoreWrite::Copy(upload) => upload.write_unfiltered(&data).await?,
         }
-        self.upload = Some(upload);
+        match upload {
+            _ if !self.verifier.has_verified_all() => self.upload = Some(upload),
+            StoreWrite::Code(upload) => upload.finish().await?,
+            StoreWrite::Copy(upload) => upload.finish().await?,
+        }
         Ok(())
+    }
+
+    /// Stores the bundle as if it were copied from another coordinator, because that evicts
+    /// nothing: the items that were restored earlier must stay.
+    async fn begin_write(&self, stores: &Stores) -> Result<StoreWrite, BundleError> {
+        let BundleHeader { owner, mut contents, label, retention } = self.header.clone();
+        let file_list = Bytes::copy_from_slice(&self.file_list);
+        let Some(label) = label else {
+            // The first entry is the file list itself.
+            let (contents, wall_ms) = (contents.split_off(1), stores.restored_wall_ms);
+            let upload = stores.code.begin_replica(owner, file_list, contents, wall_ms).await?;
+            return Ok(StoreWrite::Code(Box::new(upload)));
+        };
+        let manifest = Manifest::from_bytes(&file_list).map_err(|_| BundleError::LengthMismatch)?;
+        let copy = NewCopy {
+            owner,
+            label,
+            retention,
+            quota: EvacuationQuota::All,
+            stored_wall_ms: Some(stores.restored_wall_ms),
+            may_share: stores.may_share,
+        };
+        Ok(StoreWrite::Copy(Box::new(stores.outputs.begin_tree(copy, file_list, manifest).await?)))
     }
 }
 

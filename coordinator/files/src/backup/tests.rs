@@ -60,12 +60,7 @@ fn log_stream(job: u64) -> StreamId {
 }
 
 fn evacuation_retention() -> EvacuationMetadata {
-    EvacuationMetadata {
-        expires_wall_ms: u64::MAX,
-        version: [1; 32],
-        output_listing: Vec::new(),
-        object: None,
-    }
+    EvacuationMetadata::permanent([1; 32])
 }
 
 /// Two coordinators that have the same four items. Items 0 and 1 are code bundles that share a
@@ -164,6 +159,7 @@ fn open_stores(directory: &Path) -> Stores {
         outputs: BundleStore::new(directory.join("outputs"), Arc::clone(&env), output_settings),
         logs: LogReplicas::new(directory.join("copies"), Arc::clone(&env)),
         restored_wall_ms: env.wall_ms(),
+        may_share: true,
     }
 }
 

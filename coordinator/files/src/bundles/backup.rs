@@ -29,13 +29,21 @@ pub(crate) struct BundleSummary {
     pub(crate) owner: PrincipalId,
     /// Identifies an output copy. `None` for code.
     pub(crate) label: Option<CopyLabel>,
-    /// Present for an evacuated copy, which must not be evicted.
+    /// Present for an evacuated copy.
     pub(crate) retention: Option<EvacuationMetadata>,
     /// The hash and length of each stored file, with its offset in the bundle.
     pub(crate) content_offsets: Vec<(ContentId, u64)>,
+    /// For a copy whose data is in other bundles: the id and the length of each segment.
+    pub(crate) segments: Option<Vec<ContentId>>,
 }
 
 impl BundleSummary {
+    /// The id and the offset of a copy's file list.
+    pub(crate) fn file_list(&self) -> io::Result<(ContentId, u64)> {
+        let first = self.content_offsets.first().copied();
+        first.ok_or_else(|| io::Error::other("the copy has no file list"))
+    }
+
     /// Reads the summary from a bundle file's table of contents. Returns `None` if the table is
     /// damaged.
     pub(crate) fn read(file: &dyn File) -> io::Result<Option<BundleSummary>> {
@@ -49,6 +57,7 @@ impl BundleSummary {
             label: table.label,
             retention: table.retention,
             content_offsets,
+            segments: table.segments,
         }))
     }
 }

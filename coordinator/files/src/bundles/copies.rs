@@ -1,13 +1,12 @@
 //! Finds, reads and removes *copies*, and checks that a new one fits. A copy holds a job's output,
-//! its evacuated logs, a part of a checkpoint, or batch scoring data.
+//! its evacuated logs, a part of a checkpoint, batch scoring data, or named data.
 //!
-//! Each copy is one bundle, which shares no data with other bundles. A copy is identified by its
+//! Each copy is one bundle, which has its data or lists its segments. A copy is identified by its
 //! *label*: job, task, attempt, node and name. Its *file list* is an encoded [`Manifest`]. The
 //! `used_wall_ms` of its bundle is the time when the copy was first stored, not of its last use.
 //!
-//! An *evacuated* copy comes from a node that is deleted or about to be. Its
-//! [`EvacuationMetadata`] protects it from eviction, and holds its expiry and its *version*: the
-//! agent's fingerprint of the files.
+//! A copy's [`EvacuationMetadata`] holds its expiry and its *version*: the agent's fingerprint of
+//! the files.
 
 use super::bundle_file::BundleFile;
 use super::format::{ByteRange, DATA_OFFSET};
@@ -16,7 +15,7 @@ use super::reader::{ContentReader, StreamLayout};
 use super::space::{EvacuationQuota, SpaceUsage};
 use super::stub::{MANIFEST_FILE, read_stub_file};
 use super::{BundleError, BundleStore, CopyLabel, EvacuatedCopy, EvacuationMetadata};
-use crate::limits::{BUNDLE_RETENTION_MS, EVACUATED_PAGE_BYTES, OUTPUT_ROWS_MAX};
+use crate::limits::{EVACUATED_PAGE_BYTES, OUTPUT_ROWS_MAX};
 use bytes::Bytes;
 use minicbor::{Decode, Encode};
 use prost::Message;
@@ -24,7 +23,7 @@ use std::collections::BTreeSet;
 use std::io;
 use std::ops::Bound;
 use std::sync::Arc;
-use yard_common::id::{AttemptNumber, JobId, NodeId, PrincipalId};
+use yard_common::id::{AttemptNumber, PrincipalId};
 use yard_proto::internal::{OutputCopy, OutputListing};
 use yard_runtime::archive::{ContentId, EntryKind, Manifest};
 use yard_runtime::digest::Hash;
@@ -44,13 +43,13 @@ pub struct StoredCopy {
     /// The hash of the copy's file list.
     #[cbor(n(2), with = "minicbor::bytes")]
     pub list_hash: Hash,
-    /// The copy's size on disk.
+    /// The copy's size on disk, including segments that it shares.
     #[n(3)]
     pub disk_bytes: u64,
     /// When the copy was first stored, in milliseconds since 1970.
     #[n(4)]
     pub stored_wall_ms: u64,
-    /// Whether this is an evacuated copy, which is never evicted.
+    /// Whether the copy has [`EvacuationMetadata`].
     #[n(5)]
     pub is_evacuated: bool,
     /// When the copy expires, in milliseconds since 1970.
@@ -116,7 +115,7 @@ impl BundleStore {
         };
         // The layout maps the offsets of the copy's byte stream to ranges of the bundle's file.
         let layout = match cached_layout {
-            Some(layout) => layout,
+            Some(layout) => Some(layout),
             None => {
                 let Some(list_bytes) = self.read_file_list_of_copy(&bundle_file, file_list_id)?
                 else {
@@ -131,14 +130,30 @@ impl BundleStore {
                         len: bundle_file.data_end_offset - contents_offset,
                     },
                 );
-                let layout = Arc::new(layout);
                 self.with_index(|index, _| {
-                    index.cache_layout(layout_key, [bundle_file.number].into(), &layout)
-                })?;
-                layout
+                    // The copy may have been replaced meanwhile, and its segments with it.
+                    let bundle = index.bundles.get(&bundle_file.number)?;
+                    let mut numbers = BTreeSet::from([bundle_file.number]);
+                    for segment in &bundle.copy.as_ref()?.segments {
+                        match index.segment_file(bundle.owner, segment.sha256) {
+                            Some(file) => {
+                                numbers.insert(file.number);
+                                layout.push(
+                                    file,
+                                    ByteRange { offset: DATA_OFFSET, len: segment.len },
+                                );
+                            }
+                            None => layout.push_gap(segment.len),
+                        }
+                    }
+                    let layout = Arc::new(layout);
+                    index.cache_layout(layout_key, numbers, &layout);
+                    Some(layout)
+                })?
             }
         };
-        Ok(Some((file_list_id.sha256, Arc::new(ContentReader { store: self.clone(), layout }))))
+        let open = |layout| Arc::new(ContentReader { store: self.clone(), layout });
+        Ok(layout.map(|layout| (file_list_id.sha256, open(layout))))
     }
 
     /// Removes expired copies, and fails unless an evacuated copy of `copy_bytes` would then fit.
@@ -204,12 +219,24 @@ impl BundleStore {
     /// damaged.
     pub async fn verify_copy(&self, label: CopyLabel) -> Result<bool, BundleError> {
         self.on_blocking_thread(move |store| {
-            let file = store.with_index(|index, _| {
-                let (bundle, _) = index.find_intact_copy(&label)?;
-                Some(Arc::clone(&bundle.file))
+            let files: Option<Vec<_>> = store.with_index(|index, _| {
+                let (bundle, copy) = index.find_intact_copy(&label)?;
+                let segments = copy
+                    .segments
+                    .iter()
+                    .map(|it| index.segment_file(bundle.owner, it.sha256).cloned());
+                segments.chain([Some(Arc::clone(&bundle.file))]).collect()
             })?;
-            let Some(file) = file else { return Ok(false) };
-            Ok(store.value_or_handle_damage(&file, super::scrub::verify_bundle(&file))?.is_some())
+            let Some(files) = files else { return Ok(false) };
+            for file in files {
+                if store
+                    .value_or_handle_damage(&file, super::scrub::verify_bundle(&file))?
+                    .is_none()
+                {
+                    return Ok(false);
+                }
+            }
+            Ok(true)
         })
         .await
     }
@@ -335,22 +362,16 @@ impl BundleStore {
         .await
     }
 
-    /// Sets the nodes that still serve their own outputs. Only copies from these nodes may be
-    /// evicted, since any other copy may be the last one.
-    pub async fn set_serving_nodes(&self, nodes: BTreeSet<NodeId>) -> Result<(), BundleError> {
-        self.on_blocking_thread(move |store| {
-            Ok(store.with_index(|index, _| index.serving_nodes = nodes)?)
-        })
-        .await
-    }
-
-    /// The labels of all archives of managed checkpoints, including damaged ones. Each has the time
-    /// at which the copy was first stored, in milliseconds since 1970.
-    pub async fn checkpoint_labels(&self) -> Result<Vec<(CopyLabel, u64)>, BundleError> {
-        let list_parts = |index: &Index| -> Vec<(CopyLabel, u64)> {
+    /// The sorted labels that a predicate accepts, including those of damaged copies. Each has the
+    /// time at which the copy was first stored, in milliseconds since 1970.
+    pub async fn labels_with_times(
+        &self,
+        predicate: fn(&CopyLabel) -> bool,
+    ) -> Result<Vec<(CopyLabel, u64)>, BundleError> {
+        let list_parts = move |index: &Index| -> Vec<(CopyLabel, u64)> {
             index
                 .copies_from(Bound::Unbounded)
-                .filter(|(_, copy)| copy.label.is_of_checkpoint())
+                .filter(|(_, copy)| predicate(&copy.label))
                 .map(|(bundle, copy)| (copy.label.clone(), bundle.used_wall_ms))
                 .collect()
         };
@@ -386,11 +407,11 @@ impl BundleStore {
         .await
     }
 
-    /// Removes the copies of the jobs for which `should_remove` returns true. Releases the lock
-    /// between batches, so that other calls can proceed.
-    pub async fn remove_copies_of_jobs(
+    /// Removes the copies for which `should_remove` returns true, given the label and the time at
+    /// which the copy was stored. Releases the lock between batches, so that other calls can proceed.
+    pub async fn remove_copies_if(
         &self,
-        should_remove: impl Fn(JobId) -> bool + Send + 'static,
+        should_remove: impl Fn(&CopyLabel, u64) -> bool + Send + 'static,
     ) -> Result<(), BundleError> {
         self.on_blocking_thread(move |store| {
             let mut start: Bound<CopyLabel> = Bound::Unbounded;
@@ -402,8 +423,12 @@ impl BundleStore {
                         .take(COPIES_PER_LOCK_MAX)
                         .collect();
                     let last_label = batch.last().map(|(label, _)| (*label).clone());
-                    let selected_copies =
-                        batch.into_iter().filter(|(label, _)| should_remove(label.job));
+                    let selected_copies = batch.into_iter().filter(|(label, number)| {
+                        index
+                            .bundles
+                            .get(*number)
+                            .is_some_and(|bundle| should_remove(label, bundle.used_wall_ms))
+                    });
                     let bundle_numbers: Vec<u64> =
                         selected_copies.map(|(_, number)| *number).collect();
                     bundle_numbers.into_iter().for_each(|number| index.remove_bundle(number));
@@ -438,11 +463,10 @@ fn inventory_entry(bundle: &Bundle, copy: &CopyInfo) -> StoredCopy {
         label: copy.label.clone(),
         owner: bundle.owner,
         list_hash: copy.file_list.sha256,
-        disk_bytes: bundle.usage.bytes,
+        disk_bytes: bundle.total_bytes(),
         stored_wall_ms: bundle.used_wall_ms,
         is_evacuated: evacuated_expires_wall_ms.is_some(),
-        expires_wall_ms: evacuated_expires_wall_ms
-            .unwrap_or(bundle.used_wall_ms.saturating_add(BUNDLE_RETENTION_MS)),
+        expires_wall_ms: evacuated_expires_wall_ms.unwrap_or(u64::MAX),
     }
 }
 

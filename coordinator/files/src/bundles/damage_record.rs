@@ -27,6 +27,7 @@ pub(super) fn encode(bundle: &Bundle, copy: &CopyInfo) -> io::Result<Vec<u8>> {
         contents: vec![copy.file_list, ContentId { sha256: [0; 32], len: total_file_bytes }],
         label: Some(copy.label.clone()),
         retention: copy.retention.clone(),
+        segments: Some(copy.segments.clone()).filter(|segments| !segments.is_empty()),
     };
     let record: DamageRecord = (table, bundle.used_wall_ms, bundle.file.has_block_checksums);
     let mut bytes = minicbor::to_vec(record).map_err(io::Error::other)?;

@@ -14,6 +14,7 @@ use yard_runtime::digest::Hash;
 /// concatenated.
 pub struct FileList {
     list_hash: Hash,
+    data_offset: u64,
     /// The paths and metadata of the files.
     pub manifest: Manifest,
     /// The stream offset of each file's data, by the hash of that data.
@@ -34,7 +35,12 @@ impl FileList {
             offset = offset.checked_add(content.len)?;
         }
         let (list_hash, chunk_hashes) = (Manifest::hash_of(bytes), manifest.chunk_hashes());
-        Some(FileList { list_hash, manifest, offsets_by_hash: offsets, chunk_hashes })
+        Some(FileList { list_hash, data_offset, manifest, offsets_by_hash: offsets, chunk_hashes })
+    }
+
+    /// The position in the stream at which the data of the first file begins.
+    pub fn data_offset(&self) -> u64 {
+        self.data_offset
     }
 
     /// The hash of the manifest.

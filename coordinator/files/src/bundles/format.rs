@@ -29,7 +29,10 @@ use yard_core::batch::BatchCopy;
 use yard_core::checkpoints::{PartId, PartRecord, SharedArchiveId};
 use yard_runtime::archive::{ContentHasher, ContentId};
 use yard_runtime::digest::Hash;
+use yard_runtime::digest::{from_hex, hex};
 
+/// Stands for the job in the labels of named data. No job has this id.
+pub const NAMED_DATA_JOB: JobId = JobId(0);
 /// The first and last bytes of every bundle. The last digits are the format version.
 const MAGIC: u64 = u64::from_le_bytes(*b"ydpack01");
 /// The size of the last-use record: the magic number, a time and a CRC-32.
@@ -62,19 +65,23 @@ pub(super) struct TableOfContents {
     /// The hash and length of each content, in storage order. An upload's file list comes first.
     #[n(1)]
     pub(super) contents: Vec<ContentId>,
-    /// Identifies the copy that the bundle holds. `None` for job code.
+    /// Identifies the copy that the bundle holds. `None` for job code and for a segment.
     #[n(2)]
     pub(super) label: Option<CopyLabel>,
     /// Present if the bundle is an evacuated copy.
     #[n(3)]
     pub(super) retention: Option<EvacuationMetadata>,
+    /// For a copy whose only content is its file list: the id and the length of each segment of its
+    /// data. Each of those is a bundle without a label.
+    #[n(4)]
+    pub(super) segments: Option<Vec<ContentId>>,
 }
 
-/// The metadata that only an evacuated copy has. Such a copy is protected from eviction, because
-/// its node is deleted or about to be.
+/// The metadata of an *evacuated* copy. That is every copy, except the small outputs that 0.26.0
+/// and earlier versions have stored.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct EvacuationMetadata {
-    /// When the copy expires, in milliseconds since 1970.
+    /// When the copy expires, in milliseconds since 1970; `u64::MAX` for never.
     #[n(0)]
     pub expires_wall_ms: u64,
     /// The agent's fingerprint of the files, which identifies this version of them.
@@ -88,6 +95,10 @@ pub struct EvacuationMetadata {
     /// Present if the bundle is only a stub, and the copy's data is in the cluster's bucket.
     #[n(3)]
     pub object: Option<BucketObject>,
+    /// For an output: the lowest rank on its node. It orders the nodes of an attempt that has left
+    /// the attempt history.
+    #[n(4)]
+    pub first_rank: Option<u32>,
 }
 
 /// Identifies a copy. A copy covers one attempt on one node. It holds either one output, or the
@@ -135,6 +146,18 @@ pub(super) struct ByteRange {
 }
 
 impl EvacuationMetadata {
+    /// The metadata of a copy that does not expire.
+    #[must_use]
+    pub fn permanent(version: Hash) -> EvacuationMetadata {
+        EvacuationMetadata {
+            expires_wall_ms: u64::MAX,
+            version,
+            output_listing: Vec::new(),
+            object: None,
+            first_rank: None,
+        }
+    }
+
     /// Stores the record of the checkpoint part that the copy holds.
     pub fn set_part_record(&mut self, record: &PartRecord) {
         self.output_listing = minicbor::to_vec(record).expect("writing to a vector cannot fail");
@@ -207,7 +230,28 @@ impl CopyLabel {
         BatchCopy::from_name(&self.name).is_some()
     }
 
-    /// Whether the copy holds an output, and not logs, a checkpoint or a batch.
+    /// The label of named data whose manifest has this hash. It is the same for all names and
+    /// versions with those files.
+    #[must_use]
+    pub fn of_data(owner: PrincipalId, manifest_hash: &Hash) -> CopyLabel {
+        let (attempt, node) = (AttemptNumber(0), NodeId(0));
+        CopyLabel { job: NAMED_DATA_JOB, task: owner.0, attempt, node, name: hex(manifest_hash) }
+    }
+
+    /// Whether the copy holds named data.
+    #[must_use]
+    pub fn is_data(&self) -> bool {
+        self.job == NAMED_DATA_JOB
+    }
+
+    /// The inverse of [`CopyLabel::of_data`]; `None` for any other copy.
+    #[must_use]
+    pub fn data(&self) -> Option<(PrincipalId, Hash)> {
+        let manifest_hash = from_hex(&self.name).filter(|_| self.is_data())?;
+        Some((PrincipalId(self.task), manifest_hash))
+    }
+
+    /// Whether the copy holds an output or named data, and not logs, a checkpoint or a batch.
     #[must_use]
     pub fn is_output(&self) -> bool {
         self.name != yard_proto::EVACUATED_LOGS_OUTPUT_NAME
@@ -217,6 +261,11 @@ impl CopyLabel {
 }
 
 impl TableOfContents {
+    /// The table of a bundle that is no copy.
+    pub(super) fn new(owner: PrincipalId, contents: Vec<ContentId>) -> TableOfContents {
+        TableOfContents { owner, contents, label: None, retention: None, segments: None }
+    }
+
     /// The hash of each content, with its byte range in the file.
     pub(super) fn content_ranges(&self) -> impl Iterator<Item = (Hash, ByteRange)> {
         self.contents.iter().scan(DATA_OFFSET, |offset, content| {
@@ -236,7 +285,8 @@ impl TableOfContents {
     pub(super) fn charged_bytes(&self) -> u64 {
         let listing_bytes =
             self.retention.as_ref().map_or(0, |retention| retention.output_listing.len() as u64);
-        let table_bytes = TABLE_ENTRY_BYTES * (self.contents.len() as u64 + 1) + listing_bytes;
+        let entry_count = self.contents.len() + self.segments.as_ref().map_or(0, Vec::len);
+        let table_bytes = TABLE_ENTRY_BYTES * (entry_count as u64 + 1) + listing_bytes;
         self.data_bytes().saturating_add(DATA_OFFSET + table_bytes)
     }
 }
@@ -426,7 +476,7 @@ impl Writer {
             }
             data = rest;
         }
-        if self.unflushed_bytes >= BUNDLE_UNFLUSHED_BYTES_MAX {
+        if self.unflushed_bytes > BUNDLE_UNFLUSHED_BYTES_MAX {
             // Flush periodically, so that a flush of the Raft log never waits behind a whole
             // bundle.
             self.file.sync()?;

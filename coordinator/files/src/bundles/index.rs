@@ -10,7 +10,8 @@ use super::format::{
     self, ByteRange, CopyLabel, EvacuationMetadata, Metadata, TableOfContents, Writer,
 };
 use super::reader::StreamLayout;
-use super::space::{EvacuationQuota, SpaceUsage};
+use super::segments::SegmentEntry;
+use super::space::SpaceUsage;
 use super::{BundleError, StoreSettings, TreeId, damage_record};
 use crate::bucket::BucketObject;
 use crate::env::{DirectoryHandle, Env};
@@ -20,8 +21,9 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
-use yard_common::id::{NodeId, PrincipalId};
+use yard_common::id::PrincipalId;
 use yard_runtime::archive::ContentId;
+use yard_runtime::archive::Segment;
 use yard_runtime::digest::Hash;
 
 /// The minimum interval at which a bundle's time of last use is written to its file.
@@ -42,6 +44,8 @@ pub(super) struct Bundle {
     pub(super) content_hashes: Vec<Hash>,
     /// Present if the bundle is an output copy.
     pub(super) copy: Option<CopyInfo>,
+    /// Present if the bundle is a segment.
+    pub(super) segment_id: Option<Hash>,
 }
 
 /// The additional fields of a bundle that is an output copy.
@@ -49,7 +53,9 @@ pub(super) struct CopyInfo {
     pub(super) label: CopyLabel,
     /// The hash and length of the file list, which is the first content in the bundle.
     pub(super) file_list: ContentId,
-    /// Present for an evacuated copy, which must not be evicted before it expires.
+    /// The id and the length of each shared segment; empty if the bundle has the data itself.
+    pub(super) segments: Vec<ContentId>,
+    /// Present for an evacuated copy.
     pub(super) retention: Option<EvacuationMetadata>,
     /// A damaged copy is not deleted, since it may be the last one. It no longer counts as stored,
     /// but its intact files can be read until it is replaced.
@@ -66,11 +72,8 @@ pub(super) struct ContentEntry {
 /// The space usage of one owner, including bundles that are being written.
 #[derive(Default)]
 pub(super) struct OwnerAccount {
-    /// The usage of all bundles except evacuated copies.
     pub(super) usage: SpaceUsage,
-    /// The usage of evacuated copies, which have their own limits.
-    pub(super) evacuated_usage: SpaceUsage,
-    /// The completely written bundles, except evacuated copies, in eviction order, as (time of last
+    /// The completely written bundles of code, in eviction order, as (time of last
     /// use / `use_granularity_ms`, bundle number). On a tie, the newer bundle is evicted first,
     /// because its trees may depend on contents of the older one.
     pub(super) eviction_order: BTreeSet<(u64, Reverse<u64>)>,
@@ -79,7 +82,6 @@ pub(super) struct OwnerAccount {
 /// The space reserved for a bundle that is being written.
 pub(super) struct Reservation {
     owner: PrincipalId,
-    is_evacuated: bool,
     pub(super) usage: SpaceUsage,
 }
 
@@ -96,6 +98,8 @@ pub(super) struct Index {
     content_entries_by_key: BTreeMap<(PrincipalId, Hash, u64), ContentEntry>,
     /// The bundle number of each output copy.
     pub(super) copies_by_label: BTreeMap<CopyLabel, u64>,
+    /// The shared segments of copies, by owner and id.
+    pub(super) segments: BTreeMap<(PrincipalId, Hash), SegmentEntry>,
     /// The evacuated copies, as (time of expiry, bundle number).
     expiry_queue: BTreeSet<(u64, u64)>,
     /// A cache of the trees whose contents were all found, with the numbers of the bundles that
@@ -118,12 +122,15 @@ pub(super) struct Index {
     /// The wall-clock time at which all of `needed_trees` were last marked as used; 0 if they never
     /// were.
     pub(super) needed_trees_touched_wall_ms: u64,
-    /// The nodes that still serve their outputs. A copy of any other node's output may be the last
-    /// one.
-    pub(super) serving_nodes: BTreeSet<NodeId>,
 }
 
 impl Bundle {
+    /// The bundle's size, and that of the segments that it needs.
+    pub(super) fn total_bytes(&self) -> u64 {
+        let segments = self.copy.iter().flat_map(|copy| &copy.segments);
+        segments.fold(self.usage.bytes, |sum, segment| sum.saturating_add(segment.len))
+    }
+
     pub(super) fn evacuation_retention(&self) -> Option<&EvacuationMetadata> {
         self.copy.as_ref()?.retention.as_ref()
     }
@@ -133,12 +140,6 @@ impl CopyInfo {
     /// The object with the copy's data, if the bundle is a stub.
     pub(super) fn bucket_object(&self) -> Option<&BucketObject> {
         self.retention.as_ref()?.object.as_ref()
-    }
-}
-
-impl OwnerAccount {
-    fn usage_mut(&mut self, is_evacuated: bool) -> &mut SpaceUsage {
-        if is_evacuated { &mut self.evacuated_usage } else { &mut self.usage }
     }
 }
 
@@ -162,7 +163,7 @@ impl Index {
             opened_wall_ms: 0,
             needed_trees: BTreeSet::new(),
             needed_trees_touched_wall_ms: 0,
-            serving_nodes: BTreeSet::new(),
+            segments: BTreeMap::new(),
         }
     }
 
@@ -210,6 +211,7 @@ impl Index {
                 self.files_to_delete.push(name);
             }
         }
+        self.mark_incomplete_copies();
         delete_files(&*directory, std::mem::take(&mut self.files_to_delete));
         self.directory = Some(Arc::clone(&directory));
         Ok(directory)
@@ -251,23 +253,14 @@ impl Index {
         self.unidentified_copies.insert(name, expires_wall_ms);
     }
 
-    /// Begins to write a bundle if it fits without eviction. Returns its number and writer.
+    /// Begins to write a code bundle if it fits without eviction. Returns its number and writer.
     pub(super) fn begin_bundle_if_fits(
         &mut self,
         directory: &dyn DirectoryHandle,
         table: TableOfContents,
         used_wall_ms: u64,
     ) -> Result<(u64, Writer), BundleError> {
-        let required_usage = SpaceUsage::from_table(&table);
-        match table.retention {
-            Some(_) => self.check_evacuated_fits(
-                directory,
-                table.owner,
-                required_usage,
-                EvacuationQuota::All,
-            )?,
-            None => self.check_fits(directory, table.owner, required_usage)?,
-        }
+        self.check_fits(directory, table.owner, SpaceUsage::from_table(&table))?;
         self.begin_bundle(directory, table, used_wall_ms)
     }
 
@@ -279,7 +272,7 @@ impl Index {
         used_wall_ms: u64,
     ) -> Result<(u64, Writer), BundleError> {
         let owner = table.owner;
-        let is_evacuated = table.retention.is_some();
+
         let usage = SpaceUsage::from_table(&table);
         let number = self.next_bundle_number;
         self.next_bundle_number += 1;
@@ -288,9 +281,17 @@ impl Index {
             .create(&temporary_name)
             .and_then(|file| Writer::new(file, table, used_wall_ms));
         let writer = writer.inspect_err(|_| self.files_to_delete.push(temporary_name))?;
-        *self.accounts.entry(owner).or_default().usage_mut(is_evacuated) += usage;
-        self.reservations.insert(number, Reservation { owner, is_evacuated, usage });
+        self.accounts.entry(owner).or_default().usage += usage;
+        self.reservations.insert(number, Reservation { owner, usage });
         Ok((number, writer))
+    }
+
+    /// Changes the space that is reserved for a bundle that is being written.
+    pub(super) fn change_reservation(&mut self, number: u64, change: impl Fn(&mut SpaceUsage)) {
+        if let Some(reservation) = self.reservations.get_mut(&number) {
+            change(&mut reservation.usage);
+            change(&mut self.accounts.entry(reservation.owner).or_default().usage);
+        }
     }
 
     /// Adds a bundle that was just written, in place of its reservation.
@@ -308,11 +309,10 @@ impl Index {
 
     /// Releases the reservation of a bundle that was being written. Returns whether there was one.
     fn release_reservation(&mut self, number: u64) -> bool {
-        let Some(Reservation { owner, is_evacuated, usage }) = self.reservations.remove(&number)
-        else {
+        let Some(Reservation { owner, usage }) = self.reservations.remove(&number) else {
             return false;
         };
-        *self.accounts.entry(owner).or_default().usage_mut(is_evacuated) -= usage;
+        self.accounts.entry(owner).or_default().usage -= usage;
         true
     }
 
@@ -334,14 +334,22 @@ impl Index {
             has_block_checksums,
         );
         let mut content_hashes = Vec::new();
-        for (hash, range) in table.content_ranges().filter(|_| table.label.is_none()) {
+        for (hash, range) in table.content_ranges().filter(|_| self.settings.is_code) {
             self.content_entries_by_key
                 .insert((owner, hash, number), ContentEntry { range, used_wall_ms });
             content_hashes.push(hash);
         }
+        let is_segment = !self.settings.is_code && table.label.is_none();
+        let segment_id = is_segment.then(|| Segment::id_of(&table.contents));
+        let segments = table.segments.unwrap_or_default();
+        self.acquire_segments(owner, &segments);
+        // A segment may have been found damaged during the upload.
+        let is_intact = |segment: &ContentId| self.has_intact_segment(owner, segment.sha256);
+        let is_incomplete = self.directory.is_some() && !segments.iter().all(is_intact);
         let label_and_file_list = table.label.zip(table.contents.first().copied());
         let copy = label_and_file_list.map(|(label, file_list)| CopyInfo {
-            is_damaged: is_marked_damaged,
+            is_damaged: is_marked_damaged || is_incomplete,
+            segments,
             label,
             file_list,
             retention: table.retention,
@@ -356,18 +364,22 @@ impl Index {
             file,
             content_hashes,
             copy,
+            segment_id,
         };
         let account = self.accounts.entry(owner).or_default();
-        *account.usage_mut(bundle.evacuation_retention().is_some()) += usage;
-        match bundle.evacuation_retention() {
-            Some(retention) => self.expiry_queue.insert((retention.expires_wall_ms, number)),
-            None => account
+        account.usage += usage;
+        if let Some(retention) = bundle.evacuation_retention() {
+            self.expiry_queue.insert((retention.expires_wall_ms, number));
+        } else if self.settings.is_code {
+            account
                 .eviction_order
-                .insert((used_wall_ms / self.settings.use_granularity_ms, Reverse(number))),
-        };
+                .insert((used_wall_ms / self.settings.use_granularity_ms, Reverse(number)));
+        }
         self.bundles.insert(number, bundle);
         if let Some(label) = label {
             self.register_copy(label, number);
+        } else if let Some(id) = segment_id {
+            self.register_segment((owner, id), number, is_marked_damaged);
         }
     }
 
@@ -400,7 +412,7 @@ impl Index {
         }
         let Some(bundle) = self.bundles.remove(&number) else { return };
         let account = self.accounts.entry(bundle.owner).or_default();
-        *account.usage_mut(bundle.evacuation_retention().is_some()) -= bundle.usage;
+        account.usage -= bundle.usage;
         account
             .eviction_order
             .remove(&(bundle.used_wall_ms / self.settings.use_granularity_ms, Reverse(number)));
@@ -423,6 +435,10 @@ impl Index {
             self.files_to_delete.push(record_name);
         }
         self.files_to_delete.push(bundle.file.name.clone());
+        if let Some(copy) = &bundle.copy {
+            // While the directory is being scanned, a copy that needs the segments may be yet to come.
+            self.release_segments(bundle.owner, &copy.segments, self.directory.is_some());
+        }
     }
 
     /// Removes the evacuated and unidentified copies whose retention period is over.

@@ -5,26 +5,26 @@
 //! identified by hash) that the coordinator did not have yet. A file list together with the
 //! contents that it names is a *tree*.
 //!
-//! An output copy is *evacuated* if it comes from a node that is about to be deleted, and
-//! *ordinary* otherwise. Parts of managed checkpoints and batch scoring data are stored like
-//! evacuated copies.
+//! A *copy* holds an output, named data, a part of a checkpoint, batch scoring data or logs. Unless
+//! it is small, its bundle has only the file list, and its data is in `segments`, which the copies
+//! of one owner share.
 //!
 //! **Invariants.**
 //! - A bundle gets its final name only after all of it is on the disk and each hash is verified.
 //! - Reads are verified. Damaged data counts as missing. Damaged code is discarded; a damaged
 //!   output copy is kept until it is replaced, because it may be the last one.
-//! - Code is identified by owner and hash: an upload reveals nothing about another user's files.
-//! - The code of unfinished jobs is never evicted. Other code and ordinary output copies form a
-//!   cache, whose limits leave free space for the Raft log. Eviction starts with the user who
-//!   stores the most (docs/adr/storage.md). To make space for a new copy, an output copy is evicted
-//!   only if its original can still be read from its node.
-//! - An evacuated copy is kept until it expires or its job is removed. One that does not fit is
+//! - Code and segments are identified by owner and hash: an upload reveals nothing about another
+//!   user's files.
+//! - The code of unfinished jobs is never evicted. Other code is a cache, whose limits leave free
+//!   space for the Raft log. Eviction starts with the user who stores the most.
+//! - A copy is never evicted: it stays until it expires or is removed. One that does not fit is
 //!   refused (docs/adr/storage.md).
 //! - While the index is locked, no bundle data is read or written. No file is deleted either,
 //!   except by the first scan of the directory.
 
 mod backup;
 mod bundle_file;
+mod catalog;
 mod code;
 mod copies;
 mod damage_record;
@@ -34,11 +34,13 @@ mod index;
 mod reader;
 mod reclaim;
 pub(crate) mod scrub;
+mod segments;
 mod sources;
 mod space;
 mod stub;
 #[cfg(test)]
 mod tests;
+mod tree_upload;
 mod upload;
 
 use crate::bucket::Bucket;
@@ -49,13 +51,14 @@ use crate::limits::{
     CODE_READERS_MAX, EVACUATED_WRITERS_MAX,
 };
 pub(crate) use backup::BundleSummary;
+pub use catalog::{Catalog, CatalogItem};
 pub use copies::StoredCopy;
 pub use file_list::{FileList, FileListCache};
-pub use format::{CopyLabel, EvacuatedCopy, EvacuationMetadata};
+pub use format::{CopyLabel, EvacuatedCopy, EvacuationMetadata, NAMED_DATA_JOB};
 use index::Index;
 use parking_lot::Mutex;
 pub use reader::ContentReader;
-pub use sources::{DownloadGuard, DownloadSources, RequestingNode};
+pub use sources::{DownloadSources, RequestingNode};
 use space::SpaceUsage;
 pub use space::{EvacuationQuota, Limit, Shortage};
 use std::io;
@@ -64,6 +67,7 @@ use std::sync::Arc;
 pub use stub::StubFiles;
 use thiserror::Error;
 use tokio::sync::{Notify, Semaphore};
+pub use tree_upload::{NewCopy, TreeUpload};
 pub use upload::Upload;
 use yard_common::id::PrincipalId;
 use yard_runtime::digest::{Hash, hex};
@@ -88,7 +92,7 @@ pub struct StoreSettings {
     use_granularity_ms: u64,
     /// The disk space that must stay free.
     free_bytes_min: u64,
-    /// The limit on evacuated copies, which do not count against the other limits.
+    /// The limit on all copies. The other limits apply to code.
     evacuated_bytes_max: u64,
 }
 
@@ -118,16 +122,9 @@ pub const CODE_STORE_SETTINGS: StoreSettings = StoreSettings {
     free_bytes_min: BUNDLES_FREE_BYTES_MIN,
     evacuated_bytes_max: 0,
 };
-/// The settings of the store for output copies. Copies share no contents, so evicting one affects
-/// no other. To make space for a new copy, the oldest ones are evicted, but only those whose
-/// original can still be read from its node.
-pub const OUTPUT_STORE_SETTINGS: StoreSettings = StoreSettings {
-    file_prefix: "output",
-    is_code: false,
-    eviction_grace_ms: 0,
-    use_granularity_ms: 1,
-    ..CODE_STORE_SETTINGS
-};
+/// The settings of the store for copies. Only its limit on evacuated copies applies.
+pub const OUTPUT_STORE_SETTINGS: StoreSettings =
+    StoreSettings { file_prefix: "output", is_code: false, ..CODE_STORE_SETTINGS };
 
 /// Why an upload or another operation on the store failed.
 #[derive(Debug, Error)]
@@ -153,9 +150,8 @@ pub struct BundleStore {
     env: Arc<dyn Env>,
     index: Arc<Mutex<Index>>,
     read_permits: Arc<Semaphore>,
-    /// Limits concurrent writes of evacuated copies, so that many evacuating nodes do not delay the
-    /// flushes of the Raft log.
-    evacuation_write_permits: Arc<Semaphore>,
+    /// Limits concurrent writes, so that many uploads do not delay the flushes of the Raft log.
+    write_permits: Arc<Semaphore>,
     /// Held while bundles are rewritten, so that each is rewritten only once.
     rewrite_lock: Arc<Mutex<()>>,
     damage_signal: Arc<Notify>,
@@ -179,7 +175,7 @@ impl BundleStore {
             evacuated_bytes_max: settings.evacuated_bytes_max,
             index: Arc::new(Mutex::new(Index::new(path, settings))),
             read_permits: Arc::new(Semaphore::new(CODE_READERS_MAX)),
-            evacuation_write_permits: Arc::new(Semaphore::new(EVACUATED_WRITERS_MAX)),
+            write_permits: Arc::new(Semaphore::new(EVACUATED_WRITERS_MAX)),
             rewrite_lock: Arc::default(),
             damage_signal: Arc::default(),
             bucket: None,

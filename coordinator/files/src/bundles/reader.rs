@@ -48,6 +48,11 @@ impl StreamLayout {
         StreamLayout { len, remote: Some(data), ..StreamLayout::new(prefix) }
     }
 
+    /// Appends bytes that no bundle has, and whose reads fail.
+    pub(super) fn push_gap(&mut self, len: u64) {
+        self.len += len;
+    }
+
     /// Appends a range of a bundle to the stream.
     pub(super) fn push(&mut self, bundle: &Arc<BundleFile>, range: ByteRange) {
         match self.parts.last_mut() {
@@ -104,7 +109,8 @@ impl ContentReader {
         let parts = &self.layout.parts;
         let part_index =
             parts.partition_point(|part| part.stream_offset + part.range.len <= offset);
-        let part = parts.get(part_index).ok_or(io::ErrorKind::UnexpectedEof)?;
+        let part = parts.get(part_index).filter(|part| part.stream_offset <= offset);
+        let part = part.ok_or(io::ErrorKind::InvalidData)?;
         let offset_in_part = offset - part.stream_offset;
         let len = (part.range.len - offset_in_part).min(BUNDLE_READ_BYTES_MAX as u64);
         let result =

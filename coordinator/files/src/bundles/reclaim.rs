@@ -8,6 +8,7 @@ use super::format::{self, ByteRange, TableOfContents, Writer};
 use super::index::{Index, LAST_USE_WRITE_INTERVAL_MS};
 use super::space::{SpaceRequest, SpaceUsage};
 use super::{BundleError, BundleStore, TreeId, damage_record};
+use crate::limits::UNFINISHED_UPLOAD_RETENTION_MS;
 use crate::limits::{BUNDLE_RETENTION_MS, CODE_BYTES_MAX, CODE_FILES_MAX, FALLBACK_FREE_BYTES_MIN};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -63,17 +64,27 @@ impl BundleStore {
         })
     }
 
-    /// Removes expired bundles. If the disk is nearly full, also evicts others, so that the Raft
+    /// Removes expired copies, and the segments of uploads that were not resumed.
+    pub async fn remove_expired_copies(&self) -> Result<(), BundleError> {
+        self.on_blocking_thread(|store| {
+            let now_wall_ms = store.env.wall_ms();
+            Ok(store.with_index(|index, _| {
+                index.remove_expired(now_wall_ms);
+                index.remove_unused_segments(
+                    now_wall_ms.saturating_sub(UNFINISHED_UPLOAD_RETENTION_MS),
+                );
+            })?)
+        })
+        .await
+    }
+
+    /// Removes expired code. If the disk is nearly full, also evicts other code, so that the Raft
     /// log has space.
     fn expire_and_evict(&self) -> Result<(), BundleError> {
         let now_wall_ms = self.env.wall_ms();
         self.with_index(|index, _| {
-            // Evacuated copies have their own retention period.
-            index.remove_expired(now_wall_ms);
-            // All other bundles expire `BUNDLE_RETENTION_MS` after their last use.
             let expired_bundles = index.bundles.iter().filter(|(_, bundle)| {
-                bundle.evacuation_retention().is_none()
-                    && bundle.used_wall_ms.saturating_add(BUNDLE_RETENTION_MS) < now_wall_ms
+                bundle.used_wall_ms.saturating_add(BUNDLE_RETENTION_MS) < now_wall_ms
             });
             let expired_numbers: Vec<u64> = expired_bundles.map(|(number, _)| *number).collect();
             expired_numbers.into_iter().for_each(|number| index.remove_bundle(number));
@@ -185,7 +196,7 @@ impl BundleStore {
         if !contents.is_empty() {
             let used_wall_ms =
                 sources.iter().map(|source| source.used_wall_ms).max().unwrap_or_default();
-            let table = TableOfContents { owner, contents, label: None, retention: None };
+            let table = TableOfContents::new(owner, contents);
             let (number, mut writer) = self.with_index(|index, directory| {
                 index.begin_bundle(&**directory, table, used_wall_ms)
             })??;
@@ -265,6 +276,13 @@ impl BundleStore {
     fn mark_copy_damaged(&self, file: &BundleFile, cause: &str) -> io::Result<bool> {
         let number = file.number;
         let name = &file.name;
+        if self.with_index(|index, _| index.mark_segment_damaged(number))? {
+            tracing::error!(name, cause, "a segment of stored files is damaged");
+            // Without the mark, the next read or scrub after a restart finds the damage again.
+            let _ = file.open().and_then(|file| format::mark_damaged(&*file));
+            self.damage_signal.notify_one();
+            return Ok(true);
+        }
         // The outer option is `None` if the copy was removed. The inner one has the damage record
         // to write, and is `None` if the copy is already marked.
         let record_if_stored = self.with_index(|index, directory| {

@@ -1,4 +1,4 @@
-//! Decides whether a new bundle fits, and which bundles are evicted for it (docs/adr/storage.md). A
+//! Decides whether a new bundle fits, and which code is evicted for it (docs/adr/storage.md). A
 //! *content* is the data of one file in a bundle. It is *live*, or in use, if it was used at or
 //! after the cutoff time for eviction.
 
@@ -43,23 +43,24 @@ pub enum EvacuationQuota {
     Half,
 }
 
+impl EvacuationQuota {
+    /// How much of `total_bytes` one user may take.
+    #[must_use]
+    pub fn share_of(self, total_bytes: u64) -> u64 {
+        match self {
+            EvacuationQuota::All => total_bytes,
+            EvacuationQuota::Half => total_bytes / 2,
+        }
+    }
+}
+
 /// Why a bundle does not fit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Shortage {
-    /// The owner's quota would be exceeded.
-    Owner {
-        /// The quota.
-        limit: Limit,
-        /// Whether the quota is for code, rather than for output copies.
-        is_code: bool,
-    },
-    /// The limit for all users together would be exceeded.
-    Total {
-        /// The limit.
-        limit: Limit,
-        /// Whether the limit is for code, rather than for output copies.
-        is_code: bool,
-    },
+    /// The owner's code would exceed this quota.
+    Owner(Limit),
+    /// The code of all users would exceed this limit.
+    Total(Limit),
     /// The disk would have less than this many bytes free.
     Disk(u64),
     /// The total size of evacuated copies would exceed its limit.
@@ -69,7 +70,7 @@ pub enum Shortage {
         /// The limit, in bytes.
         bytes_max: u64,
     },
-    /// The number of evacuated copies, or of their files, would exceed its limit.
+    /// The number of copies and segments would exceed its limit.
     EvacuatedFiles,
     /// The owner's evacuated copies would exceed one user's quota.
     EvacuatedOwnerQuota(Limit),
@@ -133,8 +134,8 @@ impl SpaceUsage {
     /// The total that is relevant to a shortage: bundles, files or bytes.
     fn relevant_total(self, shortage: Shortage) -> u64 {
         match shortage {
-            Shortage::Total { limit: Limit::Bundles(_), .. } => self.bundle_count as u64,
-            Shortage::Total { limit: Limit::Files(_), .. } => self.content_count as u64,
+            Shortage::Total(Limit::Bundles(_)) => self.bundle_count as u64,
+            Shortage::Total(Limit::Files(_)) => self.content_count as u64,
             _ => self.bytes,
         }
     }
@@ -207,13 +208,12 @@ impl Index {
         required_usage: SpaceUsage,
         quota: EvacuationQuota,
     ) -> Result<(), BundleError> {
-        let total_usage = self
-            .accounts
-            .values()
-            .fold(SpaceUsage::default(), |sum, account| sum + account.evacuated_usage);
+        let total_usage =
+            self.accounts.values().fold(SpaceUsage::default(), |sum, account| sum + account.usage);
         let owner_usage =
-            self.accounts.get(&owner).map(|account| account.evacuated_usage).unwrap_or_default();
-        let contents_max = self.settings.total_max.content_count;
+            self.accounts.get(&owner).map(|account| account.usage).unwrap_or_default();
+        // The files of copies are not indexed.
+        let contents_max = usize::MAX;
         let total_bytes_max = self.settings.evacuated_bytes_max;
         let usage_max = SpaceUsage {
             bundle_count: EVACUATED_COPIES_MAX,
@@ -256,7 +256,7 @@ impl Index {
     /// - The cutoff is not before `opened_wall_ms`, when the store was opened. In memory, each
     ///   content has its own time of last use, but a bundle's file records only one. After a
     ///   restart, that one time would otherwise protect all of the bundle's contents.
-    /// - For code, the cutoff is at most `needed_trees_touched_wall_ms`, when the code trees of
+    /// - The cutoff is at most `needed_trees_touched_wall_ms`, when the code trees of
     ///   unfinished jobs were last marked as used. This always protects that code. The rule
     ///   overrides the first.
     pub(super) fn eviction_cutoff_wall_ms(&self, now_wall_ms: u64) -> u64 {
@@ -264,11 +264,7 @@ impl Index {
             .saturating_sub(self.settings.eviction_grace_ms)
             .max(self.opened_wall_ms)
             .min(now_wall_ms);
-        if self.settings.is_code {
-            cutoff_wall_ms.min(self.needed_trees_touched_wall_ms)
-        } else {
-            cutoff_wall_ms
-        }
+        cutoff_wall_ms.min(self.needed_trees_touched_wall_ms)
     }
 
     /// Chooses the bundles to evict so that the request fits. If the request cannot fit even with
@@ -288,8 +284,7 @@ impl Index {
         while let Some(shortage) = find_shortage(&self.settings, &usage_by_owner, &request) {
             let has_too_many_bundles = matches!(
                 shortage,
-                Shortage::Owner { limit: Limit::Bundles(_), .. }
-                    | Shortage::Total { limit: Limit::Bundles(_), .. }
+                Shortage::Owner(Limit::Bundles(_)) | Shortage::Total(Limit::Bundles(_))
             );
             let next_candidate = |owner: PrincipalId| {
                 let list_key = (owner, has_too_many_bundles);
@@ -298,8 +293,7 @@ impl Index {
                 });
                 Some((owner, candidates.find(|(number, _)| chosen_numbers.insert(*number))?))
             };
-            let victim_owners =
-                owners_to_evict_from(&self.settings, &usage_by_owner, request.owner, shortage);
+            let victim_owners = owners_to_evict_from(&usage_by_owner, request.owner, shortage);
             let (owner, (number, live_usage)) =
                 victim_owners.into_iter().find_map(next_candidate).ok_or(shortage)?;
             let mut freed_usage =
@@ -342,15 +336,8 @@ impl Index {
                 self.accounts.get(&owner).into_iter().flat_map(|account| &account.eviction_order);
             eviction_order.filter_map(move |(_, Reverse(number))| self.bundles.get(number))
         };
-        let is_unused = move |bundle: &&Bundle| match &bundle.copy {
-            // An output copy counts as unused only while its node still serves the output.
-            // Otherwise it may be the last copy.
-            Some(copy) => {
-                bundle.used_wall_ms < cutoff_wall_ms
-                    && self.serving_nodes.contains(&copy.label.node)
-            }
-            None => self.live_contents(bundle, cutoff_wall_ms).next().is_none(),
-        };
+        let is_unused =
+            move |bundle: &&Bundle| self.live_contents(bundle, cutoff_wall_ms).next().is_none();
         let unused_candidates = owner_bundles()
             .filter(is_unused)
             .map(|bundle| (bundle.file.number, SpaceUsage::default()));
@@ -405,17 +392,16 @@ fn find_shortage(
     usage_by_owner: &BTreeMap<PrincipalId, SpaceUsage>,
     request: &SpaceRequest,
 ) -> Option<Shortage> {
-    let is_code = settings.is_code;
     if let Some(limit) = usage_by_owner
         .get(&request.owner)
         .and_then(|owner_usage| owner_usage.exceeded_limit(settings.per_owner_max))
     {
-        return Some(Shortage::Owner { limit, is_code });
+        return Some(Shortage::Owner(limit));
     }
     let total =
         usage_by_owner.values().fold(SpaceUsage::default(), |sum, owner_usage| sum + *owner_usage);
     if let Some(limit) = total.exceeded_limit(settings.total_max) {
-        return Some(Shortage::Total { limit, is_code });
+        return Some(Shortage::Total(limit));
     }
     let is_disk_short =
         request.free_bytes < request.free_bytes_min.saturating_add(request.required_usage.bytes);
@@ -424,23 +410,18 @@ fn find_shortage(
 
 /// The owners whose bundles may be evicted, starting with the one who stores the most.
 fn owners_to_evict_from(
-    settings: &StoreSettings,
     usage_by_owner: &BTreeMap<PrincipalId, SpaceUsage>,
     requester: PrincipalId,
     shortage: Shortage,
 ) -> Vec<PrincipalId> {
-    if matches!(shortage, Shortage::Owner { .. }) {
+    if matches!(shortage, Shortage::Owner(_)) {
         return vec![requester];
     }
     let stored_amount = |owner: &PrincipalId| {
         usage_by_owner.get(owner).map_or(0, |owner_usage| owner_usage.relevant_total(shortage))
     };
     let mut owners: Vec<PrincipalId> = usage_by_owner.keys().copied().collect();
-    // Any owner's unused code may be evicted, since it can be uploaded again. Another user's output
-    // copies are evicted only if that user stores more than the requester.
-    owners.retain(|owner| {
-        settings.is_code || *owner == requester || stored_amount(owner) > stored_amount(&requester)
-    });
+    // Any owner's unused code may be evicted, since it can be uploaded again.
     owners.sort_by_key(|owner| (Reverse(stored_amount(owner)), *owner != requester));
     owners
 }
@@ -458,22 +439,16 @@ impl fmt::Display for Limit {
 impl fmt::Display for Shortage {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match *self {
-            Shortage::Owner { limit, is_code: true } => write!(
+            Shortage::Owner(limit) => write!(
                 f,
                 "the code of your unfinished jobs and of the last hour's uploads fills your \
                  quota of {limit}"
             ),
-            Shortage::Total { limit, is_code: true } => write!(
+            Shortage::Total(limit) => write!(
                 f,
                 "the code of unfinished jobs and of the last hour's uploads fills the limit of \
                  {limit}"
             ),
-            Shortage::Owner { limit, is_code: false } => {
-                write!(f, "your output copies fill your quota of {limit}")
-            }
-            Shortage::Total { limit, is_code: false } => {
-                write!(f, "output copies fill the coordinator's limit of {limit}")
-            }
             Shortage::Disk(free_bytes_min) => {
                 write!(
                     f,
@@ -490,11 +465,11 @@ impl fmt::Display for Shortage {
             Shortage::EvacuatedFiles => f.write_str("it holds the maximum number of files"),
             Shortage::EvacuatedOwnerQuota(limit @ Limit::Bytes(_)) => write!(
                 f,
-                "the job's owner would exceed {limit}, which is one user's half of evacuated_mib \
+                "the owner would exceed {limit}, which is one user's half of evacuated_mib \
                  in coordinator.toml"
             ),
             Shortage::EvacuatedOwnerQuota(limit @ (Limit::Bundles(_) | Limit::Files(_))) => {
-                write!(f, "the job's owner would exceed one user's share of {limit}")
+                write!(f, "the owner would exceed one user's share of {limit}")
             }
             Shortage::Bucket { used_bytes, bytes_max, is_owner_quota } => write!(
                 f,

@@ -7,6 +7,7 @@
 //!
 //! *Manifest* and *file list* mean the same. The stub has one of its own, as does the object.
 
+use super::NewCopy;
 use super::bundle_file::{BundleFile, ReadFault};
 use super::format::{ByteRange, DATA_OFFSET};
 use super::reader::{ContentReader, StreamLayout};
@@ -114,9 +115,11 @@ impl BundleStore {
         let (manifest, data_by_hash) = self.on_blocking_thread(|_| build_archive(files)).await?;
         let file_list = manifest.to_bytes().into();
         let contents = manifest.contents();
-        let mut upload =
-            self.begin_evacuated(owner, file_list, contents, (label, retention), quota).await?;
-        for content in manifest.contents() {
+        let retention = Some(retention);
+        let copy =
+            NewCopy { owner, label, retention, quota, stored_wall_ms: None, may_share: false };
+        let mut upload = self.begin_tree(copy, file_list, manifest).await?;
+        for content in contents {
             upload.write(data_by_hash[&content.sha256].clone()).await?;
         }
         upload.finish().await
@@ -191,9 +194,12 @@ impl BundleStore {
             Ok(store.with_index(|index, _| {
                 index.remove_expired(store.env.wall_ms());
                 let mut bytes_by_owner = BTreeMap::<PrincipalId, u64>::new();
+                // Named data shares the object of the output that it was made from.
+                let mut seen_names = BTreeSet::new();
                 for (bundle, copy) in index.copies_from(Bound::Unbounded) {
                     if let Some(object) = copy.bucket_object()
                         && excluded_label.as_ref() != Some(&copy.label)
+                        && seen_names.insert(&object.name)
                     {
                         let bytes = bytes_by_owner.entry(bundle.owner).or_default();
                         *bytes = bytes.saturating_add(object.size_bytes);

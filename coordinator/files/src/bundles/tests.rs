@@ -1,4 +1,5 @@
 mod damage;
+mod segments;
 mod space;
 
 use super::*;
@@ -70,7 +71,7 @@ async fn upload_files(
     let data: String = missing_contents.iter().map(text_of).collect();
     let missing_count = missing_contents.len();
     let mut upload =
-        store.begin_upload(owner, manifest.to_bytes().into(), missing_contents, None).await?;
+        store.begin_upload(owner, manifest.to_bytes().into(), missing_contents).await?;
     for byte in data.into_bytes() {
         upload.write(vec![byte].into()).await?;
     }
@@ -146,7 +147,7 @@ async fn upload_that_does_not_match_its_manifest_is_refused_and_leaves_no_file()
     let manifest = manifest_of(&["abc"]);
     for (data, is_damaged) in [("abd", true), ("ab", false), ("abcd", false)] {
         let begin_result =
-            store.begin_upload(OWNER, manifest.to_bytes().into(), manifest.contents(), None).await;
+            store.begin_upload(OWNER, manifest.to_bytes().into(), manifest.contents()).await;
         let mut upload = begin_result.unwrap();
         let write_result = upload.write(Bytes::from_static(data.as_bytes())).await;
         let error = match write_result {
@@ -276,57 +277,46 @@ async fn store_copy(
     file_name: &str,
     expires_wall_ms: Option<u64>,
 ) -> Result<(), BundleError> {
-    let manifest_bytes = manifest_of(&[file_name]).to_bytes().into();
-    let contents = vec![content_of(file_name)];
-    let version = content_of(file_name).sha256;
-    let retention = expires_wall_ms.map(|expires_wall_ms| EvacuationMetadata {
-        expires_wall_ms,
-        version,
-        output_listing: Vec::new(),
-        object: None,
-    });
-    let mut upload = match retention {
-        Some(retention) => {
-            store
-                .begin_evacuated(
-                    OWNER,
-                    manifest_bytes,
-                    contents,
-                    (copy_label(job), retention),
-                    EvacuationQuota::All,
-                )
-                .await?
-        }
-        None => store.begin_upload(OWNER, manifest_bytes, contents, Some(copy_label(job))).await?,
-    };
+    let metadata = EvacuationMetadata::permanent(content_of(file_name).sha256);
+    let retention =
+        expires_wall_ms.map(|expires_wall_ms| EvacuationMetadata { expires_wall_ms, ..metadata });
+    let copy = NewCopy { retention, ..new_copy(copy_label(job)) };
+    let mut upload = begin_copy(store, copy, &manifest_of(&[file_name])).await?;
     upload.write(file_name.to_string().into()).await?;
     upload.finish().await
 }
 
+fn new_copy(label: CopyLabel) -> NewCopy {
+    let (retention, quota) = (Some(EvacuationMetadata::permanent([7; 32])), EvacuationQuota::All);
+    NewCopy { owner: OWNER, label, retention, quota, stored_wall_ms: None, may_share: true }
+}
+
+async fn begin_copy(
+    store: &BundleStore,
+    copy: NewCopy,
+    manifest: &Manifest,
+) -> Result<TreeUpload, BundleError> {
+    store.begin_tree(copy, manifest.to_bytes().into(), manifest.clone()).await
+}
+
 #[tokio::test(start_paused = true)]
-async fn evacuated_copy_is_kept_until_it_expires_and_excess_copies_are_refused() {
+async fn copy_is_kept_until_it_expires_and_excess_copies_are_refused() {
     let disk = MemoryDisk::default();
-    let evacuated_bytes_max = 500;
+    let evacuated_bytes_max = 800;
     let store = open_output_store(&disk, evacuated_bytes_max);
     let expires_wall_ms = START_WALL_MS + 2 * BUNDLE_RETENTION_MS;
-    // The node still serves its own outputs, so its ordinary copies may be evicted.
-    store.set_serving_nodes([NodeId(2)].into()).await.unwrap();
     store_copy(&store, 1, "a", Some(expires_wall_ms)).await.unwrap();
+    // As 0.26.0 has stored a small output.
+    store_copy(&store, 3, "c", None).await.unwrap();
     let error = store_copy(&store, 2, "b", Some(expires_wall_ms)).await.unwrap_err();
     assert!(
-        matches!(error, BundleError::Full(Shortage::EvacuatedBytes { bytes_max: 500, .. })),
+        matches!(error, BundleError::Full(Shortage::EvacuatedBytes { bytes_max: 800, .. })),
         "{error}"
     );
-    // Ordinary copies have their own limits, and evict only each other.
-    change_settings(&store, |settings| settings.total_max.bundle_count = 1);
-    for (job, name) in [(3, "c"), (4, "d")] {
-        tokio::time::advance(Duration::from_secs(60)).await;
-        store_copy(&store, job, name, None).await.unwrap();
-    }
-    assert_eq!(jobs_with_copies(&store).await, [1, 4]);
     tokio::time::advance(Duration::from_millis(BUNDLE_RETENTION_MS + 1)).await;
-    store.collect_garbage(BTreeSet::new()).await.unwrap();
+    store.remove_expired_copies().await.unwrap();
     for store in [&store, &open_output_store(&disk, /* evacuated_bytes_max */ 0)] {
+        assert_eq!(jobs_with_copies(store).await, [1, 3]);
         let (_, retention, _) = store.describe_copy(copy_label(1)).await.unwrap().unwrap();
         assert_eq!(retention.unwrap().version, content_of("a").sha256);
         assert_eq!(
@@ -336,8 +326,8 @@ async fn evacuated_copy_is_kept_until_it_expires_and_excess_copies_are_refused()
     }
     tokio::time::advance(Duration::from_millis(BUNDLE_RETENTION_MS)).await;
     store_copy(&store, 2, "b", Some(u64::MAX)).await.unwrap();
-    assert_eq!(jobs_with_copies(&store).await, [2]);
-    store.remove_copies_of_jobs(|job| job == JobId(2)).await.unwrap();
+    assert_eq!(jobs_with_copies(&store).await, [2, 3]);
+    store.remove_copies_if(|_, _| true).await.unwrap();
     let fit_result = store.check_evacuated_fits(OWNER, evacuated_bytes_max, EvacuationQuota::All);
     assert!(fit_result.await.is_ok(), "the space is free again");
 }
@@ -386,8 +376,7 @@ async fn upload_texts(store: &BundleStore, texts: &[&str]) -> Result<(TreeId, us
     let tree = (OWNER, Manifest::hash_of(&manifest_bytes));
     let missing_indexes = store.verify_and_find_missing(OWNER, contents.clone()).await?;
     let missing_contents = missing_indexes.iter().map(|index| contents[*index as usize]).collect();
-    let mut upload =
-        store.begin_upload(OWNER, manifest_bytes.into(), missing_contents, None).await?;
+    let mut upload = store.begin_upload(OWNER, manifest_bytes.into(), missing_contents).await?;
     for index in &missing_indexes {
         upload.write(texts[*index as usize].to_string().into()).await?;
     }

@@ -2,8 +2,7 @@
 //! the listed files.
 
 use super::format::{TableOfContents, Writer};
-use super::space::{EvacuationQuota, SpaceUsage};
-use super::{BundleError, BundleStore, CopyLabel, EvacuationMetadata};
+use super::{BundleError, BundleStore};
 use crate::env::run_blocking;
 use bytes::Bytes;
 use yard_common::id::PrincipalId;
@@ -13,59 +12,26 @@ use yard_runtime::archive::{ContentId, Manifest};
 pub struct Upload {
     store: BundleStore,
     /// The number of the new bundle; `None` once the upload is finished.
-    bundle_number: Option<u64>,
-    is_evacuated: bool,
+    pub(super) bundle_number: Option<u64>,
     /// The time of last use that a replica inherits. If `None`, the time of completion is used.
     last_use_wall_ms: Option<u64>,
     /// `None` once the upload has failed or is finished.
     writer: Option<Writer>,
 }
 
-/// The rule by which an upload gets its disk space.
-#[derive(Clone, Copy)]
-enum SpacePolicy {
-    /// New data. An evacuated copy must fit into the given quota, and evicts nothing. Any other
-    /// upload ignores the quota, and evicts bundles if necessary.
-    New(EvacuationQuota),
-    /// A replica of another coordinator's bundle, with that bundle's time of last use. Nothing is
-    /// evicted.
-    Replica { last_use_wall_ms: u64 },
-}
-
 impl BundleStore {
-    /// Begins an upload. `content_ids` has the hash and length of each content that the caller will
-    /// pass to [`Upload::write`]. `label` identifies an output copy, and is `None` for code. Evicts
-    /// other bundles if necessary.
+    /// Begins an upload of code. `content_ids` has the hash and length of each content that the
+    /// caller will pass to [`Upload::write`]. Evicts other code if necessary.
     pub async fn begin_upload(
         &self,
         owner: PrincipalId,
         file_list: Bytes,
         content_ids: Vec<ContentId>,
-        label: Option<CopyLabel>,
     ) -> Result<Upload, BundleError> {
-        let table = TableOfContents { owner, contents: content_ids, label, retention: None };
-        self.begin_with_space_policy(table, file_list, SpacePolicy::New(EvacuationQuota::All)).await
+        self.begin_code(TableOfContents::new(owner, content_ids), file_list, None).await
     }
 
-    /// Begins the upload of an evacuated copy, which must fit into its owner's quota.
-    pub async fn begin_evacuated(
-        &self,
-        owner: PrincipalId,
-        file_list: Bytes,
-        content_ids: Vec<ContentId>,
-        (label, retention): (CopyLabel, EvacuationMetadata),
-        quota: EvacuationQuota,
-    ) -> Result<Upload, BundleError> {
-        let table = TableOfContents {
-            owner,
-            contents: content_ids,
-            label: Some(label),
-            retention: Some(retention),
-        };
-        self.begin_with_space_policy(table, file_list, SpacePolicy::New(quota)).await
-    }
-
-    /// Begins a replica of another coordinator's bundle. The replica keeps the original's time of
+    /// Begins a replica of another coordinator's code. The replica keeps the original's time of
     /// last use, and evicts nothing: otherwise replication and eviction would keep undoing each
     /// other.
     pub async fn begin_replica(
@@ -73,72 +39,35 @@ impl BundleStore {
         owner: PrincipalId,
         file_list: Bytes,
         content_ids: Vec<ContentId>,
-        label: Option<CopyLabel>,
-        retention: Option<EvacuationMetadata>,
         last_use_wall_ms: u64,
     ) -> Result<Upload, BundleError> {
-        let table = TableOfContents { owner, contents: content_ids, label, retention };
-        self.begin_with_space_policy(table, file_list, SpacePolicy::Replica { last_use_wall_ms })
-            .await
+        let table = TableOfContents::new(owner, content_ids);
+        self.begin_code(table, file_list, Some(last_use_wall_ms)).await
     }
 
-    async fn begin_with_space_policy(
+    async fn begin_code(
         &self,
         mut table: TableOfContents,
         file_list: Bytes,
-        space_policy: SpacePolicy,
+        last_use_wall_ms: Option<u64>,
     ) -> Result<Upload, BundleError> {
-        let file_list_clone = file_list.clone();
+        let list = file_list.clone();
         // Create the `Upload` on the blocking thread, so that its `Drop` releases the reservation
         // even if the caller is cancelled.
         let create_upload = move |store: &BundleStore| {
-            let list_content = ContentId {
-                sha256: Manifest::hash_of(&file_list_clone),
-                len: file_list_clone.len() as u64,
+            let list_id = ContentId { sha256: Manifest::hash_of(&list), len: list.len() as u64 };
+            table.contents.insert(0, list_id);
+            let bundle = match last_use_wall_ms {
+                None => store.evict_and_begin_bundle(table)?,
+                Some(wall_ms) => store.with_index(|index, directory| {
+                    index.begin_bundle_if_fits(&**directory, table, wall_ms)
+                })??,
             };
-            table.contents.insert(0, list_content);
-            let is_evacuated = table.retention.is_some();
-            let (number, writer) = store.reserve_space_and_begin_bundle(table, space_policy)?;
-            let last_use_wall_ms = match space_policy {
-                SpacePolicy::New(_) => None,
-                SpacePolicy::Replica { last_use_wall_ms } => Some(last_use_wall_ms),
-            };
-            let writer = Some(writer);
-            Ok(Upload {
-                store: store.clone(),
-                bundle_number: Some(number),
-                is_evacuated,
-                last_use_wall_ms,
-                writer,
-            })
+            Ok(Upload::new(store, bundle, last_use_wall_ms))
         };
         let mut upload = self.on_blocking_thread(create_upload).await?;
         upload.write(file_list).await?;
         Ok(upload)
-    }
-
-    fn reserve_space_and_begin_bundle(
-        &self,
-        table: TableOfContents,
-        space_policy: SpacePolicy,
-    ) -> Result<(u64, Writer), BundleError> {
-        let now_wall_ms = self.env.wall_ms();
-        match space_policy {
-            SpacePolicy::New(_) if table.retention.is_none() => self.evict_and_begin_bundle(table),
-            SpacePolicy::New(quota) => self.with_index(|index, directory| {
-                index.remove_expired(now_wall_ms);
-                index.check_evacuated_fits(
-                    &**directory,
-                    table.owner,
-                    SpaceUsage::from_table(&table),
-                    quota,
-                )?;
-                index.begin_bundle(&**directory, table, now_wall_ms)
-            })?,
-            SpacePolicy::Replica { last_use_wall_ms } => self.with_index(|index, directory| {
-                index.begin_bundle_if_fits(&**directory, table, last_use_wall_ms)
-            })?,
-        }
     }
 
     /// Flushes a bundle, and adds it to the index. Blocks.
@@ -164,16 +93,21 @@ impl BundleStore {
 }
 
 impl Upload {
+    pub(super) fn new(
+        store: &BundleStore,
+        (number, writer): (u64, Writer),
+        last_use_wall_ms: Option<u64>,
+    ) -> Upload {
+        let writer = Some(writer);
+        Upload { store: store.clone(), bundle_number: Some(number), last_use_wall_ms, writer }
+    }
+
     /// Writes the next bytes of the concatenated contents.
     pub async fn write(&mut self, data: Bytes) -> Result<(), BundleError> {
         // The writer is missing if an earlier write has failed. The upload can then no longer reach
         // its announced length.
         let Some(mut writer) = self.writer.take() else { return Err(BundleError::LengthMismatch) };
-        let _write_permit = if self.is_evacuated {
-            self.store.evacuation_write_permits.acquire().await.ok()
-        } else {
-            None
-        };
+        let _write_permit = self.store.write_permits.acquire().await;
         let write_data = move || writer.write(&data).map(|()| writer);
         self.writer = Some(run_blocking(&*self.store.env, write_data).await?);
         Ok(())

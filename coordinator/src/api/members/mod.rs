@@ -8,6 +8,7 @@ use crate::api::Api;
 use crate::api::auth::ApiCaller;
 use crate::api::shared::refusal::Refusal;
 use crate::api::shared::serve::ResponseFuture;
+use crate::api::shared::tree_uploads::respond_with_progress;
 use crate::api::shared::write::disk_full_error;
 use crate::proposer::{ProposeError, ReadError};
 use crate::raft::{InboundRpcError, RpcKind};
@@ -27,6 +28,7 @@ const OVERLOAD_RETRY_DELAY_MS: u64 = 50;
 
 #[tonic::async_trait]
 impl MemberService for Api {
+    type CopyTreeStream = ResponseStream<internal::CopyTreeResponse>;
     type InventoryStream = ResponseStream<internal::InventoryPage>;
     type AppendStreamStream = ResponseStream<RaftMessage>;
     type ForwardStreamStream = ResponseStream<internal::ForwardResponse>;
@@ -256,6 +258,22 @@ impl MemberService for Api {
         request: Request<internal::RepairRequest>,
     ) -> Result<Response<internal::RepairResponse>, Status> {
         Ok(Response::new(replication::serve_repair(self, request.into_inner()).await))
+    }
+
+    async fn copy_tree(
+        &self,
+        request: Request<internal::CopyTreeRequest>,
+    ) -> Result<Response<Self::CopyTreeStream>, Status> {
+        let (api, request) = (self.clone(), request.into_inner());
+        let malformed = |_| Status::invalid_argument("the copy is malformed");
+        let source = minicbor::decode(&request.source_label).map_err(malformed)?;
+        let copy = minicbor::decode(&request.copy).map_err(malformed)?;
+        let holder = MemberId(request.holder_id);
+        Ok(Response::new(respond_with_progress(|_| async move {
+            let result = replication::copy_tree(&api, holder, source, copy).await;
+            result.map_err(|error| Refusal::unavailable(error.to_string()))?;
+            Ok(internal::CopyTreeResponse { is_stored: true })
+        })))
     }
 
     /// Returns a page of this coordinator's attempt journal.

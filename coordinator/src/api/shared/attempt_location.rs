@@ -7,6 +7,7 @@ use crate::api::Api;
 use crate::assignment_location::{AssignmentLocation, assignment_locations};
 use crate::attempts::NodeNames;
 use crate::sessions::{QueryError, agent_error_message};
+use std::collections::BTreeSet;
 use yard_common::id::{AttemptNumber, JobId, NodeId, TaskIndex};
 use yard_convert::TaskIndices;
 use yard_core::state::{Job, State};
@@ -33,6 +34,43 @@ impl AttemptLocation {
 }
 
 impl Api {
+    /// Like [`Api::locate_attempt`], but also finds an attempt that has left the attempt history, if
+    /// the coordinators store its outputs.
+    pub(crate) async fn locate_files(
+        &self,
+        view: &View,
+        job_id: JobId,
+        job: &Job,
+        task: TaskIndex,
+        attempt: AttemptNumber,
+    ) -> Result<AttemptLocation, Refusal> {
+        let refusal = match self.locate_attempt(view, job_id, job, task, attempt) {
+            Err(refusal) if refusal.code() == tonic::Code::NotFound => refusal,
+            result => return result,
+        };
+        let job_id = job.source_of_task(task).unwrap_or(job_id);
+        let status = view.state.jobs.get(job_id).and_then(|job| job.tasks.get(task));
+        let attempt = status.filter(|_| attempt.0 == 0).map_or(attempt, |status| status.attempt);
+        let assignment = internal::AssignmentRef {
+            job_id: job_id.0,
+            task_index: task,
+            attempt: attempt.0,
+            ..Default::default()
+        };
+        let request = super::stored_files::output_request(NodeId(0), &assignment, "");
+        let items = self.catalogs(request).await.into_iter().flat_map(|catalog| catalog.items);
+        let nodes: BTreeSet<_> = items.map(|item| (item.first_rank, item.label.node)).collect();
+        let locate = |(first_rank, node): (Option<u32>, NodeId)| AssignmentLocation {
+            node,
+            assignment,
+            rank_count: 0,
+            first_rank: first_rank.unwrap_or(0),
+        };
+        let assignments: Vec<_> = nodes.into_iter().map(locate).collect();
+        let location = AttemptLocation { attempt, assignments, node_names: NodeNames::default() };
+        if location.assignments.is_empty() { Err(refusal) } else { Ok(location) }
+    }
+
     /// Locates a running or finished attempt of a task. Attempt number 0 selects the latest.
     pub(crate) fn locate_attempt(
         &self,

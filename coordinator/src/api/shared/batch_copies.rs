@@ -101,13 +101,6 @@ impl Api {
     }
 }
 
-/// Whether a label is that of the merged results of a job without `batch.output`.
-pub(super) fn is_batch_results(state: &State, label: &CopyLabel) -> bool {
-    let work_queue = state.jobs.get(label.job).and_then(|job| job.work_queue.as_ref());
-    label.name == Batch::RESULTS_OUTPUT
-        && work_queue.is_some_and(|work_queue| work_queue.has_managed_results())
-}
-
 fn owner_if_authorized(
     state: &State,
     node: NodeId,

@@ -5,17 +5,16 @@
 //! into *blocks*, and each block has one checksum.
 //!
 //! **Invariant.** The name of an object is derived from its copy's *label*, which identifies the
-//! copy. The coordinator has checked that the node may store that copy (see [`AcceptedCopy`]), so a
+//! copy. The coordinator has checked that the node may store that copy, so a
 //! node can neither write nor claim the object of another copy.
 
-use super::evacuated::{AcceptedCopy, parse_evacuated_manifest, storage_refusal};
 use super::refusal::Refusal;
-use super::stored_files::next_data;
+use super::tree_uploads::{ReceivedManifest, next_data, storage_refusal};
 use crate::api::Api;
 use crate::bucket_index;
 use crate::bundles::{EvacuatedCopy, EvacuationMetadata, EvacuationQuota, StubFiles};
 use crate::limits::BUCKET_COPY_BYTES_MIN;
-use bytes::{Bytes, BytesMut};
+use bytes::BytesMut;
 use tonic::{Code, Streaming};
 use yard_coordinator_files::bucket::{BucketError, BucketObject, object_name};
 use yard_proto::internal::{
@@ -30,7 +29,7 @@ impl Api {
     /// space for it, or if it belongs in a bucket whose last check has failed.
     pub(super) async fn answer_upload_probe(
         &self,
-        AcceptedCopy { owner, label, retention }: AcceptedCopy,
+        EvacuatedCopy { owner, label, retention }: EvacuatedCopy,
         header: &EvacuatedCopyHeader,
         quota: EvacuationQuota,
     ) -> Result<PutOutputResponse, Refusal> {
@@ -54,7 +53,9 @@ impl Api {
         }
         // The bucket gets even the small parts of a checkpoint, so that it has the whole of it.
         let is_eligible = header.size_bytes >= BUCKET_COPY_BYTES_MIN || label.is_of_checkpoint();
-        let mut local_bytes = header.size_bytes;
+        // Only the manifest shows how much of a copy is stored already.
+        let may_share = crate::stored_trees::may_share_segments(&self.raft.state().1);
+        let mut local_bytes = if may_share { 0 } else { header.size_bytes };
         let bucket = store.bucket().ok().filter(|_| is_eligible);
         if let Some(bucket) = bucket {
             if let Some(obstacle) = self.bucket_health.upload_obstacle().await {
@@ -78,7 +79,7 @@ impl Api {
     /// Presigns the upload of one chunk.
     pub(super) async fn presign_chunk_upload(
         &self,
-        admission: &AcceptedCopy,
+        admission: &EvacuatedCopy,
         upload: &BucketUpload,
     ) -> Result<PutOutputResponse, Refusal> {
         let bucket = self.output_copies.bucket()?;
@@ -91,17 +92,17 @@ impl Api {
         Ok(PutOutputResponse { uses_bucket: true, chunk_url, ..Default::default() })
     }
 
-    /// Stores the stub of an uploaded object. The checksums of its blocks begin in `initial_data`,
+    /// Stores the stub of an uploaded object. The checksums of its blocks begin in `following_data`,
     /// and continue in `messages`.
     pub(super) async fn receive_stub(
         &self,
-        (admission, quota): (AcceptedCopy, EvacuationQuota),
+        (admission, quota): (EvacuatedCopy, EvacuationQuota),
         upload: &BucketUpload,
-        (manifest_bytes, initial_data): (Bytes, Bytes),
+        ReceivedManifest { bytes: manifest_bytes, manifest, following_data }: ReceivedManifest,
         mut messages: Streaming<PutOutputRequest>,
     ) -> Result<PutOutputResponse, Refusal> {
         let bucket = self.output_copies.bucket()?;
-        let manifest = parse_evacuated_manifest(self, manifest_bytes.clone()).await?;
+
         let prefix_bytes = Manifest::stream_prefix(&manifest_bytes).len() as u64;
         let content_lens = manifest.contents().into_iter().map(|content| content.len);
         let object = BucketObject {
@@ -109,7 +110,7 @@ impl Api {
             size_bytes: content_lens.fold(prefix_bytes, u64::saturating_add),
             manifest_hash: Manifest::hash_of(&manifest_bytes),
         };
-        let AcceptedCopy { owner, label, retention } = admission;
+        let EvacuatedCopy { owner, label, retention } = admission;
         let store = &self.output_copies;
         let copy = (owner, label.clone());
         let bytes_max = bucket.settings.bytes_max;
@@ -119,7 +120,7 @@ impl Api {
         bucket.verify_upload(&object).await?;
         let checksums_len =
             object.size_bytes.div_ceil(BUCKET_BLOCK_BYTES) as usize * size_of::<u32>();
-        let mut checksums = BytesMut::from(initial_data);
+        let mut checksums = BytesMut::from(following_data);
         while checksums.len() <= checksums_len
             && let Some(data) = next_data(&mut messages).await?
         {
@@ -142,7 +143,7 @@ impl Api {
 
     fn name_of_object(
         &self,
-        admission: &AcceptedCopy,
+        admission: &EvacuatedCopy,
         upload: &BucketUpload,
     ) -> Result<String, Refusal> {
         let label = &admission.label;

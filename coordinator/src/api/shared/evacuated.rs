@@ -1,48 +1,50 @@
-//! Receives the outputs and logs of a machine that is about to be deleted (docs/adr/storage.md),
-//! the parts of managed checkpoints, and the data of batch scoring jobs.
+//! Receives the copies that agents send (docs/adr/storage.md): outputs, evacuated logs, the parts
+//! of managed checkpoints, and the data of batch scoring jobs.
 //!
 //! **Invariant.** A response says `is_stored` only if the copy is complete, verified and flushed.
 
-use super::batch_copies::is_batch_results;
 use super::refusal::Refusal;
-use super::stored_files::{next_data, read_manifest_bytes};
-use crate::api::Api;
-use crate::bundles::{BundleError, CopyLabel, EvacuationMetadata, EvacuationQuota};
-use crate::checkpoint_copies;
-use crate::env::run_blocking;
-use crate::limits::{
-    EVACUATED_FILES_MAX, EVACUATED_LIST_BYTES_MAX, FINISHED_JOB_RETENTION_MS,
-    OUTPUT_LISTING_BYTES_MAX,
+use super::stored_files::copy_label;
+use super::tree_uploads::{
+    ReceivedManifest, Responder, next_data, receive_segments, storage_refusal, user_quota,
 };
-use bytes::Bytes;
+use crate::api::Api;
+use crate::bundles::{BundleError, CopyLabel, EvacuationMetadata};
+use crate::checkpoint_copies;
+use crate::limits::OUTPUT_LISTING_BYTES_MAX;
 use prost::Message;
-use std::io;
 use tonic::{Code, Streaming};
-use yard_common::id::{LogIndex, NodeId, PrincipalId, TaskId};
+use yard_common::id::{LogIndex, NodeId, TaskId};
+use yard_coordinator_files::bundles::EvacuatedCopy;
 use yard_core::checkpoints::{DurableStorage, PartId};
-use yard_core::command::Role;
 use yard_core::state::State;
+use yard_proto::internal::put_output_request::Payload;
 use yard_proto::internal::{EvacuatedCopyHeader, PutOutputRequest, PutOutputResponse};
+use yard_proto::v1::MissingSegments;
 use yard_runtime::archive::Manifest;
 
-/// How an accepted copy is stored.
-pub(super) struct AcceptedCopy {
-    pub(super) owner: PrincipalId,
-    pub(super) label: CopyLabel,
-    pub(super) retention: EvacuationMetadata,
-}
-
 impl Api {
-    /// Stores an evacuated copy. `label` identifies the copy, and `header` has its version, size
-    /// and expiry. A *probe* (`header.is_probe`) has no data: it asks whether the copy is already
-    /// stored, or requests the bucket URL of a chunk.
-    pub(super) async fn receive_evacuated(
+    /// Stores a copy from `node`. A *probe* has only a header: it asks whether the copy is already
+    /// stored, or requests the bucket URL of a chunk. With a `responder`, the agent sends only the
+    /// segments that it is asked for.
+    pub(crate) async fn receive_copy(
         &self,
-        label: CopyLabel,
-        allocation_id: u64,
-        header: EvacuatedCopyHeader,
+        node: NodeId,
         mut messages: Streaming<PutOutputRequest>,
+        responder: Option<Responder<PutOutputResponse>>,
     ) -> Result<PutOutputResponse, Refusal> {
+        let first = crate::api::code::next_upload_message(&mut messages).await?;
+        let Some(Payload::Header(header)) = first.and_then(|first| first.payload) else {
+            return Err(Refusal::invalid("head", "must be the first message"));
+        };
+        let assignment = header.assignment.unwrap_or_default();
+        let (label, allocation_id) =
+            (copy_label(node, &assignment, &header.name), assignment.allocation_id);
+        let header = header.evacuated.unwrap_or_else(|| EvacuatedCopyHeader {
+            expires_wall_ms: u64::MAX,
+            version: vec![0; 32].into(),
+            ..EvacuatedCopyHeader::default()
+        });
         // Refuse uploads until this coordinator has caught up after its start. With an outdated
         // state, an existing job could be reported as removed.
         if !self.catch_up.is_done() {
@@ -56,49 +58,37 @@ impl Api {
         let Some(admission) = admission else {
             return Ok(PutOutputResponse { is_job_removed: true, ..Default::default() });
         };
-        // One user must not fill all the space for evacuated copies, or the machines with other
-        // users' data could not be deleted.
-        let (_, state) = self.raft.state();
-        let user_quota = if has_several_submitters(&state) {
-            EvacuationQuota::Half
-        } else {
-            EvacuationQuota::All
-        };
-        drop(state);
+        let user_quota = user_quota(&self.raft.state().1);
         if header.is_probe {
             return match &header.bucket_upload {
                 Some(upload) => self.presign_chunk_upload(&admission, upload).await,
                 None => self.answer_upload_probe(admission, &header, user_quota).await,
             };
         }
-        let (file_list_bytes, initial_data) =
-            read_manifest_bytes(&mut messages, EVACUATED_LIST_BYTES_MAX).await?;
+        let received = self.receive_manifest_of_tree(&mut messages).await?;
         // The version of a checkpoint's part is the hash of its file list.
         let version = admission.retention.version;
-        if admission.label.is_of_checkpoint() && Manifest::hash_of(&file_list_bytes) != version {
+        if admission.label.is_of_checkpoint() && Manifest::hash_of(&received.bytes) != version {
             return Err(storage_refusal(BundleError::Damaged(version)));
         }
         if let Some(upload) = &header.bucket_upload {
-            let received_data = (file_list_bytes, initial_data);
-            return self
-                .receive_stub((admission, user_quota), upload, received_data, messages)
-                .await;
+            return self.receive_stub((admission, user_quota), upload, received, messages).await;
         }
-        let AcceptedCopy { owner, label, retention } = admission;
-        let manifest = parse_evacuated_manifest(self, file_list_bytes.clone()).await?;
-        let upload_start = self.output_copies.begin_evacuated(
-            owner,
-            file_list_bytes,
-            manifest.contents(),
-            (label, retention),
-            user_quota,
-        );
-        let mut upload = upload_start.await.map_err(storage_refusal)?;
-        upload.write(initial_data).await.map_err(storage_refusal)?;
-        while let Some(data) = next_data(&mut messages).await? {
-            upload.write(data).await.map_err(storage_refusal)?;
+        let ReceivedManifest { bytes, manifest, following_data } = received;
+        let mut upload = self.begin_new_tree(admission, bytes, manifest).await?;
+        if let Some(responder) = responder {
+            let missing = Some(MissingSegments { positions: upload.missing_positions().to_vec() });
+            // If the agent is gone, its messages end too.
+            let _ = responder.send(Ok(PutOutputResponse { missing, ..Default::default() })).await;
+            receive_segments(upload, following_data, &mut messages).await?;
+        } else {
+            let mut next = Some(following_data);
+            while let Some(data) = next {
+                upload.write_unfiltered(&data).await.map_err(storage_refusal)?;
+                next = next_data(&mut messages).await?;
+            }
+            upload.finish().await.map_err(storage_refusal)?;
         }
-        upload.finish().await.map_err(storage_refusal)?;
         Ok(PutOutputResponse { is_stored: true, ..Default::default() })
     }
 
@@ -108,7 +98,7 @@ impl Api {
             Ok(bucket) => (DurableStorage::Bucket, bucket.settings.bytes_max),
             Err(_) => (DurableStorage::Coordinators, self.output_copies.evacuated_bytes_max),
         };
-        (storage, if has_several_submitters(state) { bytes_max / 2 } else { bytes_max })
+        (storage, user_quota(state).share_of(bytes_max))
     }
 
     /// Admits the item list or a finished batch of a batch scoring job. The copy has no expiry:
@@ -117,35 +107,25 @@ impl Api {
         &self,
         label: CopyLabel,
         header: &EvacuatedCopyHeader,
-    ) -> Result<AcceptedCopy, Refusal> {
+    ) -> Result<EvacuatedCopy, Refusal> {
         let worker = TaskId { job: label.job, index: label.task };
         let owner = self.authorize_batch_copy(label.node, worker, &label.name).await?;
         let retention = retention_from_header(header, self.env.wall_ms())?;
-        Ok(AcceptedCopy {
+        Ok(EvacuatedCopy {
             owner,
             label: CopyLabel::of_batch_copy(label.job, label.name),
             retention: EvacuationMetadata { expires_wall_ms: u64::MAX, ..retention },
         })
     }
 
-    /// Admits the copy of an output or of logs. The node must be in a managed pool, unless the
-    /// cluster has a bucket or the copy holds the merged results of a batch scoring job. Returns
-    /// `None` if the job was removed.
+    /// Admits the copy of an output or of logs. Returns `None` if the job was removed.
     async fn admit_output_or_log_copy(
         &self,
         label: CopyLabel,
         allocation_id: u64,
         header: &EvacuatedCopyHeader,
-    ) -> Result<Option<AcceptedCopy>, Refusal> {
+    ) -> Result<Option<EvacuatedCopy>, Refusal> {
         let state = self.local_or_fresh_state(|state| state.jobs.contains(label.job)).await?;
-        let has_bucket = self.output_copies.bucket().is_ok();
-        let is_machine = state.nodes.get(label.node).is_some_and(|node| node.machine.is_some());
-        if !is_machine && !has_bucket && !is_batch_results(&state, &label) {
-            return Err(Refusal::without_error_code(
-                Code::PermissionDenied,
-                "the node is not in a managed pool",
-            ));
-        }
         // A job that has left the state counts as removed, unless the allocation is from before the
         // last restore: the restore may have lost that job, although it was never removed.
         let is_current_incarnation = allocation_id >= state.incarnation.first_number();
@@ -153,9 +133,10 @@ impl Api {
         if is_current_incarnation && is_job_absent {
             return Ok(None);
         }
-        let owner = self.validate_label_and_get_owner(&label).await?;
+        let (owner, first_rank) = self.authorize_copy_of_attempt(&label).await?;
         let retention = retention_from_header(header, self.env.wall_ms())?;
-        Ok(Some(AcceptedCopy { owner, label, retention }))
+        let retention = EvacuationMetadata { first_rank, ..retention };
+        Ok(Some(EvacuatedCopy { owner, label, retention }))
     }
 
     /// Admits a part of a managed checkpoint from a node that holds it. The part is stored under
@@ -166,7 +147,7 @@ impl Api {
         uploader: NodeId,
         id: PartId,
         header: &EvacuatedCopyHeader,
-    ) -> Result<AcceptedCopy, Refusal> {
+    ) -> Result<EvacuatedCopy, Refusal> {
         let state = self.fresh_state(/* min_index */ LogIndex(0)).await?;
         let part = state.checkpoints.part(id).filter(|part| part.holders.contains(&uploader));
         let (part, archive) =
@@ -180,50 +161,24 @@ impl Api {
             checkpoint_copies::delete_dropped(self).await;
         }
         let shared = archive.shared().iter().find(|shared| shared.hash.0 == *header.version);
-        let mut retention = EvacuationMetadata {
-            expires_wall_ms: u64::MAX,
-            version: shared.map_or(archive.hash, |shared| shared.hash).0,
-            output_listing: Vec::new(),
-            object: None,
-        };
+        let mut retention =
+            EvacuationMetadata::permanent(shared.map_or(archive.hash, |shared| shared.hash).0);
         if let Some(record) = state.part_record(id).filter(|_| shared.is_none()) {
             retention.set_part_record(&record);
         }
         let owner = state.jobs[id.task.job].owner;
         let label = checkpoint_copies::label_of(id, part, &retention.version);
-        Ok(AcceptedCopy { owner, label, retention })
+        Ok(EvacuatedCopy { owner, label, retention })
     }
 }
 
-/// Parses the file list of an evacuated copy, and checks its number of entries.
-pub(super) async fn parse_evacuated_manifest(api: &Api, bytes: Bytes) -> Result<Manifest, Refusal> {
-    let parse = move || Manifest::from_bytes(&bytes).map_err(io::Error::other);
-    let manifest = run_blocking(&*api.env, parse).await;
-    let manifest = manifest.map_err(|error| Refusal::invalid("list", &error.to_string()))?;
-    if manifest.entries().len() > EVACUATED_FILES_MAX {
-        let problem = format!("it has more than {EVACUATED_FILES_MAX} files");
-        return Err(Refusal::invalid("list", &problem));
-    }
-    Ok(manifest)
-}
-
-/// Whether more than one user can submit jobs. Services, viewers and disabled users cannot.
-fn has_several_submitters(state: &State) -> bool {
-    let users = state.principals.iter().filter(|(id, _)| !state.services.contains(id));
-    let mut submitters = users.filter(|(_, user)| {
-        user.role_grants.iter().any(|grant| user.has_role(Role::User, grant.workspace))
-    });
-    let second_submitter = submitters.nth(1);
-    second_submitter.is_some()
-}
-
-/// Builds the record that protects a copy from eviction. The record has the copy's expiry and
+/// Builds a copy's metadata. It has the copy's expiry and
 /// version. For a copy of logs, it also has the *output listing*: the names and sizes of the
 /// attempt's outputs, which are stored in other copies.
 ///
 /// The copy is kept until the later of two times: the expiry date that the node has shown to users,
 /// and the end of the remaining retention time by this coordinator's clock, in case the node's
-/// clock is behind. It is never kept for more than `FINISHED_JOB_RETENTION_MS`.
+/// clock is behind.
 fn retention_from_header(
     header: &EvacuatedCopyHeader,
     now_wall_ms: u64,
@@ -239,32 +194,10 @@ fn retention_from_header(
     }
     let until_wall_ms = header.expires_wall_ms.max(now_wall_ms.saturating_add(header.remaining_ms));
     Ok(EvacuationMetadata {
-        expires_wall_ms: until_wall_ms.min(now_wall_ms + FINISHED_JOB_RETENTION_MS),
-        version,
+        expires_wall_ms: until_wall_ms,
         output_listing,
-        object: None,
+        ..EvacuationMetadata::permanent(version)
     })
-}
-
-/// Converts a storage error. The agent shows the message to operators, prefixed with the
-/// coordinator's id.
-pub(super) fn storage_refusal(error: BundleError) -> Refusal {
-    match error {
-        BundleError::Full(shortage) => {
-            Refusal::without_error_code(Code::ResourceExhausted, shortage.to_string())
-        }
-        BundleError::Disk(error) => {
-            tracing::warn!(%error, "cannot store an evacuated copy");
-            Refusal::without_error_code(
-                Code::Internal,
-                format!("cannot write to its disk: {error}"),
-            )
-        }
-        BundleError::Damaged(_) | BundleError::LengthMismatch => Refusal::without_error_code(
-            Code::Aborted,
-            "the upload is incomplete, or a file changed during it",
-        ),
-    }
 }
 
 #[cfg(test)]
@@ -288,7 +221,7 @@ mod tests {
         };
         assert_eq!(expiry(9_000, 1_000), Some(9_000), "the node's clock is ahead");
         assert_eq!(expiry(2_000, 1_000), Some(6_000), "the node's clock is behind");
-        assert_eq!(expiry(u64::MAX, u64::MAX), Some(now_wall_ms + FINISHED_JOB_RETENTION_MS));
+        assert_eq!(expiry(u64::MAX, u64::MAX), Some(u64::MAX));
         assert!(
             retention_from_header(&EvacuatedCopyHeader::default(), 0).is_err(),
             "a request without a version is invalid"

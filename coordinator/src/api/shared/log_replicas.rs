@@ -162,9 +162,10 @@ pub(crate) fn ranks_on_node(
 }
 
 /// Whether the coordinators may have evacuated copies of a node's files: the node is in a managed
-/// pool, or is no longer in the state.
+/// pool, or was removed.
 pub(crate) fn may_have_evacuated_copies(state: &State, node: NodeId) -> bool {
-    state.nodes.get(node).is_none_or(|node| node.machine.is_some())
+    let is_machine = state.nodes.get(node).is_some_and(|node| node.machine.is_some());
+    is_machine || crate::lost_nodes::is_removed(state, node)
 }
 
 /// The offset at which the last `line_count` lines of `text` begin.

@@ -17,4 +17,5 @@ pub(super) mod refusal;
 pub(super) mod serve;
 pub(super) mod stored_batches;
 pub(super) mod stored_files;
+pub(super) mod tree_uploads;
 pub(super) mod write;

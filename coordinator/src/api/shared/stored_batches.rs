@@ -49,8 +49,7 @@ impl Api {
             }
         }
         ranges.sort_unstable_by_key(|(_, range)| (range.start, range.end));
-        let reader =
-            ForwardReader { reader, offset: 0, buffered: Bytes::new(), is_bucket_unusable: false };
+        let reader = ForwardReader::new(reader);
         // The results without data are sent in the first message.
         let state = (reader, ranges.into_iter(), results_without_data);
         Ok(Box::pin(stream::unfold(state, |(mut reader, mut ranges, mut results)| async move {
@@ -77,7 +76,7 @@ impl Api {
         &self,
         stored_path: &StoredPath,
     ) -> Result<(StoredTreeReader, Arc<FileList>), Refusal> {
-        let mut reader = StoredTreeReader::new(self, stored_path.request.clone());
+        let mut reader = StoredTreeReader::of(self, stored_path);
         match reader.file_list().await {
             Some(list) => Ok((reader, list)),
             None => Err(self.no_copy_error(stored_path).await),
@@ -95,8 +94,7 @@ pub(crate) fn list_manifest<T: Send + Sync + 'static>(
         .ok_or_else(|| Refusal::not_found("directory", directory))?;
     let mut pages = directories.into_iter().flat_map(move |(path, indexes)| {
         let tree = Arc::clone(&tree);
-        let describe =
-            move |index: usize| describe_stored_entry(&manifest_of(&tree).entries()[index]);
+        let describe = move |index: usize| describe_stored_entry(manifest_of(&tree), index);
         directory_pages(path, indexes.into_iter().map(describe))
     });
     let messages = std::iter::from_fn(move || {
@@ -112,7 +110,7 @@ pub(crate) fn list_manifest<T: Send + Sync + 'static>(
 }
 
 /// Reads ranges of a tree's byte stream. If they are sorted, it reads each chunk only once.
-struct ForwardReader {
+pub(crate) struct ForwardReader {
     reader: StoredTreeReader,
     /// The position of `buffered` in the stream.
     offset: u64,
@@ -125,13 +123,18 @@ struct ForwardReader {
 }
 
 impl ForwardReader {
+    pub(crate) fn new(reader: StoredTreeReader) -> ForwardReader {
+        ForwardReader { reader, offset: 0, buffered: Bytes::new(), is_bucket_unusable: false }
+    }
+
     /// Returns `None` if part of the range is unavailable.
-    async fn read(&mut self, range: Range<u64>) -> Option<Bytes> {
+    pub(crate) async fn read(&mut self, range: Range<u64>) -> Option<Bytes> {
         if self.is_bucket_unusable {
             return None;
         }
         let len = usize::try_from(range.end - range.start).ok()?;
-        let skipped_bytes = usize::try_from(range.start.checked_sub(self.offset)?).ok()?;
+        // A range before the buffer skips all of it.
+        let skipped_bytes = usize::try_from(range.start.wrapping_sub(self.offset)).ok()?;
         self.buffered = self.buffered.slice(skipped_bytes.min(self.buffered.len())..);
         self.offset = range.start;
         if self.buffered.len() < len {

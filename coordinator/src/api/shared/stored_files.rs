@@ -1,5 +1,4 @@
-//! Receives and reads the files that coordinators store. Agents upload copies of outputs, which are
-//! read when the node no longer has them. The uploaded code of a job is read in the same way. Each
+//! Reads the files that coordinators store: copies of outputs, named data and code. Each
 //! copy and each code bundle is stored as a directory tree, whose *manifest* lists its files. A
 //! `FileList` is a parsed manifest, together with the offset of each file's data.
 //!
@@ -14,7 +13,7 @@ use super::refusal::Refusal;
 use crate::api::Api;
 use crate::bundles::{CopyLabel, FileList};
 use crate::env::run_blocking;
-use crate::limits::{CODE_MANIFEST_BYTES_MAX, EVACUATED_LIST_BYTES_MAX, NAME_BYTES_MAX};
+use crate::limits::{EVACUATED_LIST_BYTES_MAX, NAME_BYTES_MAX};
 use crate::lost_nodes::is_removed;
 use crate::sessions::ResponseStream;
 use bytes::{Bytes, BytesMut};
@@ -27,15 +26,14 @@ use std::ops::Range;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 use std::sync::Arc;
-use tonic::{Code, Status, Streaming};
+use tonic::{Code, Status};
 use yard_common::ErrorCode;
 use yard_common::id::{AttemptNumber, JobId, MemberId, NodeId, PrincipalId};
 use yard_coordinator_files::bucket::BucketError;
+use yard_coordinator_files::bundles::Catalog;
+use yard_core::state::State;
 use yard_proto::EVACUATED_LOGS_OUTPUT_NAME;
-use yard_proto::internal::{
-    self, AssignmentRef, PutOutputRequest, PutOutputResponse, ReadOutputRequest,
-    ReadOutputResponse, put_output_request::Payload,
-};
+use yard_proto::internal::{AssignmentRef, ReadOutputRequest, ReadOutputResponse};
 use yard_proto::v1::{self, FileEntry, FileKind};
 use yard_runtime::archive::{Entry, EntryKind, Manifest, manifest_byte_range};
 use yard_runtime::digest::Hash;
@@ -91,11 +89,25 @@ impl StoredPath {
         })
     }
 
-    /// A path in the uploaded code of a job.
-    pub(crate) fn in_code_bundle(
+    /// A path in named data or in a job's code, which only coordinators have; `None` for any other
+    /// location.
+    pub(crate) fn without_node(
         view: &View,
         location: &v1::FilePlace,
-    ) -> Result<StoredPath, Refusal> {
+    ) -> Result<Option<StoredPath>, Refusal> {
+        if !location.data.is_empty() {
+            let workspace = view.data_workspace(&location.workspace)?;
+            let (_, version) =
+                view.data_version(workspace, &location.data, location.data_version)?;
+            let label = CopyLabel::of_data(version.tree.owner, &version.tree.manifest_hash);
+            return Ok(Some(StoredPath::in_copy(&label, location.path.trim_matches('/').into())));
+        }
+        let is_code = location.volume.is_empty() && location.root() == v1::FileRoot::Code;
+        is_code.then(|| StoredPath::in_code_bundle(view, location)).transpose()
+    }
+
+    /// A path in the uploaded code of a job.
+    fn in_code_bundle(view: &View, location: &v1::FilePlace) -> Result<StoredPath, Refusal> {
         let (id, job) = view.job(location.job_id)?;
         if job.owner != view.user {
             let message = format!("only the owner of job {id} may read its code");
@@ -136,9 +148,9 @@ impl StoredPath {
         }
     }
 
-    /// The path, relative to the root of the tree.
-    pub(crate) fn relative_path(&self) -> &str {
-        &self.path
+    /// The label of the tree, unless it is code.
+    pub(crate) fn label(&self) -> CopyLabel {
+        label_in(&self.request)
     }
 
     fn missing_error(&self) -> Refusal {
@@ -147,58 +159,35 @@ impl StoredPath {
 }
 
 impl Api {
-    /// Stores the copy of an output that an agent uploads.
-    pub(crate) async fn receive_output(
-        &self,
-        node: NodeId,
-        mut messages: Streaming<PutOutputRequest>,
-    ) -> Result<PutOutputResponse, Refusal> {
-        let Some(Payload::Header(header)) = next_message(&mut messages).await? else {
-            return Err(Refusal::invalid("head", "must be the first message"));
-        };
-        let assignment = header.assignment.unwrap_or_default();
-        let label = copy_label(node, &assignment, &header.name);
-        if let Some(evacuation) = header.evacuated {
-            return self
-                .receive_evacuated(label, assignment.allocation_id, evacuation, messages)
-                .await;
-        }
-        let owner = self.validate_label_and_get_owner(&label).await?;
-        let (_, state) = self.raft.state();
-        // The manifest of an output copy has the same size limit as that of a code bundle.
-        let (manifest_bytes, initial_data) =
-            read_manifest_bytes(&mut messages, CODE_MANIFEST_BYTES_MAX).await?;
-        let contents = self.parse_manifest(manifest_bytes.clone()).await?.contents();
-        // To make space, the upload may evict copies of outputs that are still available on their
-        // nodes.
-        self.output_copies.set_serving_nodes(crate::replication::serving_nodes(&state)).await?;
-        let mut upload =
-            self.output_copies.begin_upload(owner, manifest_bytes, contents, Some(label)).await?;
-        upload.write(initial_data).await?;
-        while let Some(data) = next_data(&mut messages).await? {
-            upload.write(data).await?;
-        }
-        upload.finish().await?;
-        Ok(PutOutputResponse::default())
-    }
-
-    /// Validates the label of an uploaded copy, and returns the owner of its job. Fails unless the
-    /// attempt ran on the label's node.
-    pub(super) async fn validate_label_and_get_owner(
+    /// Validates the label of an uploaded copy. Returns the owner of its job, and the lowest rank on
+    /// the label's node. Fails unless the attempt ran there.
+    pub(super) async fn authorize_copy_of_attempt(
         &self,
         label: &CopyLabel,
-    ) -> Result<PrincipalId, Refusal> {
-        let attempt_key = (label.job, label.task, label.attempt);
-        let ran_on_node = || !ranks_on_node(self, label.node, attempt_key).is_empty();
-        let state = self
-            .local_or_fresh_state(|state| state.jobs.contains(label.job) && ran_on_node())
-            .await?;
-        let owner = state.jobs.get(label.job).map(|job| job.owner).filter(|_| ran_on_node());
-        let owner = owner.ok_or_else(|| Refusal::not_found("attempt on this node", label.job))?;
-        if label.name.is_empty() || label.name.len() > NAME_BYTES_MAX {
+    ) -> Result<(PrincipalId, Option<u32>), Refusal> {
+        if label.name.is_empty() || label.name.len() > NAME_BYTES_MAX || label.is_data() {
             return Err(Refusal::invalid("name", "not a valid output name"));
         }
-        Ok(owner)
+        // An old attempt may have left the attempt history.
+        if let Ok(Some((owner, retention, _))) =
+            self.output_copies.describe_copy(label.clone()).await
+        {
+            return Ok((owner, retention.and_then(|retention| retention.first_rank)));
+        }
+        let attempt_key = (label.job, label.task, label.attempt);
+        let first_rank = || ranks_on_node(self, label.node, attempt_key).into_iter().min();
+        let is_known = |state: &State| state.jobs.contains(label.job) && first_rank().is_some();
+        let state = self.local_or_fresh_state(is_known).await?;
+        let job = state.jobs.get(label.job).filter(|_| is_known(&state));
+        let job = job.ok_or_else(|| Refusal::not_found("attempt on this node", label.job))?;
+        Ok((job.owner, first_rank()))
+    }
+
+    /// The catalog that `request` selects, from each coordinator that is up.
+    pub(crate) async fn catalogs(&self, request: ReadOutputRequest) -> Vec<Catalog> {
+        let request = ReadOutputRequest { lists_catalog: true, ..request };
+        let responses = self.query_all_coordinators(&request).await;
+        responses.iter().filter_map(|response| minicbor::decode(&response.catalog).ok()).collect()
     }
 
     /// Answers a request without asking the other coordinators. Depending on the request,
@@ -216,6 +205,14 @@ impl Api {
             return ReadOutputResponse { data, ..ReadOutputResponse::default() };
         }
         let label = label_in(request);
+        if request.lists_catalog {
+            let catalog = match request.catalog_owner_id {
+                Some(owner) => self.output_copies.catalog_of_owner(PrincipalId(owner)).await,
+                None => self.output_copies.catalog_of_attempt(label).await,
+            };
+            let catalog = minicbor::to_vec(catalog.unwrap_or_default()).unwrap_or_default().into();
+            return ReadOutputResponse { catalog, ..ReadOutputResponse::default() };
+        }
         let code_manifest_hash = Hash::try_from(&request.code_manifest_hash[..]).ok();
         if label.name.is_empty() && code_manifest_hash.is_none() {
             let listing =
@@ -330,28 +327,12 @@ impl Api {
                 responses.into_iter().flat_map(|response| response.names).collect();
             return Ok(names.into_iter().map(directory).collect());
         }
-        let mut reader = StoredTreeReader::new(self, stored_path.request.clone());
+        let mut reader = StoredTreeReader::of(self, stored_path);
         let Some(list) = reader.file_list().await else {
             return Err(self.no_copy_error(stored_path).await);
         };
         directory_entries(&list.manifest, &stored_path.path)
             .ok_or_else(|| Refusal::not_found("directory", &stored_path.path))
-    }
-
-    /// The label and the file list of an output's copy, if that is in the bucket and this
-    /// coordinator has its stub.
-    pub(crate) async fn file_list_in_bucket(
-        &self,
-        stored_path: &StoredPath,
-    ) -> Option<(CopyLabel, Arc<FileList>)> {
-        let label = label_in(&stored_path.request);
-        let (_, retention, _) = self.output_copies.describe_copy(label.clone()).await.ok()??;
-        let manifest_hash = retention?.object?.manifest_hash;
-        if let Some(list) = self.output_copies.file_list_cache.get(&manifest_hash) {
-            return Some((label, list));
-        }
-        let list = StoredTreeReader::new(self, stored_path.request.clone()).file_list().await?;
-        Some((label, list))
     }
 
     /// Streams `len` bytes of a file from `offset` on. A length of 0 reads to the end of the file.
@@ -361,7 +342,7 @@ impl Api {
         offset: u64,
         len: u64,
     ) -> Result<ResponseStream<v1::ReadFileResponse>, Refusal> {
-        let mut reader = StoredTreeReader::new(self, stored_path.request.clone());
+        let mut reader = StoredTreeReader::of(self, stored_path);
         let Some(list) = reader.file_list().await else {
             return Err(self.no_copy_error(stored_path).await);
         };
@@ -418,11 +399,15 @@ pub(crate) struct StoredTreeReader {
 }
 
 impl StoredTreeReader {
+    pub(crate) fn of(api: &Api, stored_path: &StoredPath) -> StoredTreeReader {
+        StoredTreeReader::new(api, stored_path.request.clone())
+    }
+
     pub(crate) fn new(api: &Api, request: ReadOutputRequest) -> StoredTreeReader {
         StoredTreeReader {
             api: api.clone(),
             request,
-            last_source: None,
+            last_source: Some(api.id),
             manifest_hash: Bytes::new(),
         }
     }
@@ -465,7 +450,7 @@ impl StoredTreeReader {
     }
 
     /// Reads a range of the byte stream. Returns `None` if part of it is unavailable.
-    pub(super) async fn read_range(&mut self, range: Range<u64>) -> Option<Bytes> {
+    pub(crate) async fn read_range(&mut self, range: Range<u64>) -> Option<Bytes> {
         let len = usize::try_from(range.end.saturating_sub(range.start)).ok()?;
         let mut bytes = BytesMut::new();
         while bytes.len() < len {
@@ -479,7 +464,7 @@ impl StoredTreeReader {
     }
 
     /// Reads and parses the tree's manifest. Returns `None` if there is no copy.
-    pub(super) async fn file_list(&mut self) -> Option<Arc<FileList>> {
+    pub(crate) async fn file_list(&mut self) -> Option<Arc<FileList>> {
         let first_chunk = self.read_chunk(0).await.data;
         // The tree may be an evacuated copy, so use the size limit for the manifest of such a copy,
         // which is the highest.
@@ -500,7 +485,10 @@ impl StoredTreeReader {
 }
 
 fn is_non_empty(response: &ReadOutputResponse) -> bool {
-    !response.names.is_empty() || !response.data.is_empty() || response.evacuated_listing.is_some()
+    !response.names.is_empty()
+        || !response.data.is_empty()
+        || response.evacuated_listing.is_some()
+        || !response.catalog.is_empty()
 }
 
 fn label_in(request: &ReadOutputRequest) -> CopyLabel {
@@ -513,7 +501,7 @@ fn label_in(request: &ReadOutputRequest) -> CopyLabel {
     }
 }
 
-fn copy_label(node: NodeId, assignment: &AssignmentRef, name: &str) -> CopyLabel {
+pub(super) fn copy_label(node: NodeId, assignment: &AssignmentRef, name: &str) -> CopyLabel {
     let job = JobId(assignment.job_id);
     let task = assignment.task_index;
     let attempt = AttemptNumber(assignment.attempt);
@@ -554,20 +542,27 @@ pub(crate) fn directory_entries(manifest: &Manifest, directory: &str) -> Option<
     if !directory.as_os_str().is_empty() && !manifest.entries().iter().any(is_requested_directory) {
         return None;
     }
-    let is_child = |entry: &&Entry| as_path(&entry.path).parent() == Some(directory);
+    let is_child =
+        |index: &usize| as_path(&manifest.entries()[*index].path).parent() == Some(directory);
+    let indexes = (0..manifest.entries().len()).filter(is_child);
     let mut children: Vec<FileEntry> =
-        manifest.entries().iter().filter(is_child).map(describe_stored_entry).collect();
+        indexes.map(|index| describe_stored_entry(manifest, index)).collect();
     children.sort_by(|a, b| a.name.cmp(&b.name));
     Some(children)
 }
 
 /// An entry of a manifest as an entry of its directory's listing.
-pub(super) fn describe_stored_entry(entry: &Entry) -> FileEntry {
+pub(super) fn describe_stored_entry(manifest: &Manifest, index: usize) -> FileEntry {
+    let entry = &manifest.entries()[index];
     let raw_name = Path::new(OsStr::from_bytes(&entry.path)).file_name().unwrap_or_default();
     let escaped = || raw_name.as_bytes().escape_ascii().to_string();
     let name = raw_name.to_str().map_or_else(escaped, String::from);
     let mut child =
         FileEntry { name, not_utf8: raw_name.to_str().is_none(), ..FileEntry::default() };
+    if let Some(attributes) = manifest.attributes(index) {
+        child.modified_wall_ms = attributes.modified_wall_ms;
+        child.mode = Some(attributes.mode.into());
+    }
     match &entry.kind {
         EntryKind::Directory => child.set_kind(FileKind::Directory),
         EntryKind::File { content, executable } => {
@@ -582,50 +577,6 @@ pub(super) fn describe_stored_entry(entry: &Entry) -> FileEntry {
         }
     }
     child
-}
-
-/// Reads the manifest at the start of an upload. Returns its unparsed bytes, and the data that was
-/// received after them.
-pub(super) async fn read_manifest_bytes(
-    messages: &mut Streaming<PutOutputRequest>,
-    bytes_max: usize,
-) -> Result<(Bytes, Bytes), Refusal> {
-    let mut bytes = BytesMut::new();
-    loop {
-        let range = manifest_byte_range(&bytes, bytes_max);
-        let range = range.map_err(|error| Refusal::invalid("data", &error.to_string()))?;
-        if let Some(range) = range.filter(|range| range.end <= bytes.len()) {
-            let bytes = bytes.freeze();
-            return Ok((bytes.slice(range.clone()), bytes.slice(range.end..)));
-        }
-        let truncated_error = || Refusal::invalid("data", "the stream ends within the file list");
-        let data = next_data(messages).await?.ok_or_else(truncated_error)?;
-        bytes.extend_from_slice(&data);
-    }
-}
-
-pub(super) async fn next_data(
-    messages: &mut Streaming<PutOutputRequest>,
-) -> Result<Option<Bytes>, Refusal> {
-    match next_message(messages).await? {
-        Some(Payload::Data(data)) => Ok(Some(data)),
-        Some(Payload::Header(_)) => Err(Refusal::invalid("head", "must be sent only once")),
-        None => Ok(None),
-    }
-}
-
-async fn next_message(
-    messages: &mut Streaming<PutOutputRequest>,
-) -> Result<Option<Payload>, Refusal> {
-    let message: Option<internal::PutOutputRequest> =
-        crate::api::code::next_upload_message(messages).await?;
-    let unknown_kind_error = || {
-        Refusal::without_error_code(
-            Code::InvalidArgument,
-            "the stream has a message of an unknown type",
-        )
-    };
-    message.map(|message| message.payload.ok_or_else(unknown_kind_error)).transpose()
 }
 
 #[cfg(test)]

@@ -15,7 +15,7 @@ use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tonic::Status;
 use yard_agent_base::account::encode_account_argument;
-use yard_agent_base::subprogram::{PackMode, Subprogram};
+use yard_agent_base::subprogram::Subprogram;
 use yard_proto::internal::ReadCheckpointPartRequest;
 
 /// `yard pack` hashes all files before it prints anything. It is given `HASH_TIMEOUT_SECONDS_MIN`
@@ -25,18 +25,10 @@ const HASH_TIMEOUT_SECONDS_MIN: u64 = 300;
 /// An archive is streamed in pieces of at most this size, the same limit as for reading logs.
 pub(super) const PIECE_BYTES_MAX: usize = LOG_READ_BYTES_MAX;
 
-/// The archive of a copy.
-#[derive(Clone, Copy)]
-pub(super) struct ArchiveSpec<'a> {
-    pub(super) copy: &'a CopySpec,
-    /// Whether the large files of a directory are hashed in chunks.
-    pub(super) uses_chunks: bool,
-}
-
 /// Writes the archive of a copy to a channel. A closed channel does not count as an error.
 pub(super) async fn stream_archive(
     session: &SessionState,
-    ArchiveSpec { copy, uses_chunks }: ArchiveSpec<'_>,
+    copy: &CopySpec,
     piece_tx: mpsc::Sender<Bytes>,
 ) -> io::Result<()> {
     match &copy.source {
@@ -52,8 +44,7 @@ pub(super) async fn stream_archive(
                 login,
                 &session.temporary_mounts.account_policy.dropped_groups,
             );
-            let mode = if uses_chunks { PackMode::EvacuateInChunks } else { PackMode::Evacuate };
-            let request = Subprogram::Pack { account, directory: path.into(), mode };
+            let request = Subprogram::Pack { account, directory: path.into() };
             let command = request.command(&session.agent_executable).into();
             archive_directory(command, read_timeout, piece_tx).await
         }

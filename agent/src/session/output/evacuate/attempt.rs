@@ -153,46 +153,20 @@ fn required_copies(
     let directory = attempt.directory(paths);
     let mut listing = list_outputs(paths, attempt.job, (attempt.task, attempt.number));
     let expires_at_wall_ms = listing.expires_wall_ms;
-    if !fs::exists(&directory)? || expires_at_wall_ms < now_wall_ms {
+    let record = OutputRecord::read(&directory);
+    let outputs = output_copies(paths, attempt, record.as_ref(), now_wall_ms)?;
+    if !fs::exists(&directory)? || (outputs.is_empty() && expires_at_wall_ms < now_wall_ms) {
         return Ok(None);
     }
     // The stored listing must not depend on the node's current state. So clear the fields that
     // describe that state: whether the job still has an assignment here, and the errors of earlier
     // copies.
     listing.has_assignment = false;
-    listing.outputs.iter_mut().for_each(|row| row.copy_problem.clear());
-    let record = OutputRecord::read(&directory);
-    let outputs_dir = paths.outputs(attempt.job, attempt.task, attempt.number);
-    let allocation_id = record.as_ref().map_or(0, |record| record.assignment.allocation.0);
-    let mut outputs = Vec::new();
-    for name in list_names(&outputs_dir)? {
-        let undeclared_row = listing.undeclared.iter().find(|row| row.name == name);
-        let expires_at_wall_ms =
-            undeclared_row.map_or(expires_at_wall_ms, |row| row.expires_wall_ms);
-        if expires_at_wall_ms < now_wall_ms {
-            continue;
-        }
-        let path = outputs_dir.join(&name);
-        let login = match &record {
-            Some(record) => record.login.clone().unwrap_or_default(),
-            None => owner_login(&path)?,
-        };
-        let version = digest(&[&fingerprint(&path)?, &expires_at_wall_ms.to_le_bytes()]);
-        let size = directory_size(&path);
-        let size_bytes = size.bytes;
-        let is_empty = size.bytes == 0 && size.file_count == 0;
-        let source = CopySource::Directory { login, path, attempt: Some(attempt.key()) };
-        let copy = CopySpec {
-            name,
-            source,
-            size_bytes,
-            expires_at_wall_ms,
-            version,
-            allocation_id,
-            is_empty,
-        };
-        outputs.push(copy);
+    for row in &mut listing.outputs {
+        row.copy_problem.clear();
+        row.expires_wall_ms = 0;
     }
+    let allocation_id = record.as_ref().map_or(0, |record| record.assignment.allocation.0);
     let logs = AttemptLogs::new(paths, attempt.job, attempt.task, attempt.number);
     let streams = logs.streams().map_err(io::Error::other)?;
     let stream_sizes: Vec<u8> =
@@ -213,6 +187,41 @@ fn required_copies(
     let logs =
         CopySpec { name, source, size_bytes, expires_at_wall_ms, version, allocation_id, is_empty };
     Ok(Some(AttemptCopies { outputs, logs, listing }))
+}
+
+/// The copies of an attempt's outputs and undeclared files that have not expired.
+pub(super) fn output_copies(
+    paths: &Paths,
+    attempt: TaskAttempt,
+    record: Option<&OutputRecord>,
+    now_wall_ms: u64,
+) -> io::Result<Vec<CopySpec>> {
+    let outputs_dir = paths.outputs(attempt.job, attempt.task, attempt.number);
+    let mut names = list_names(&outputs_dir)?;
+    names.sort_unstable();
+    let mut copies = Vec::new();
+    for name in names {
+        let expires_at_wall_ms = record.map_or(u64::MAX, |record| record.expiry_wall_ms(&name));
+        if expires_at_wall_ms < now_wall_ms {
+            continue;
+        }
+        let path = outputs_dir.join(&name);
+        let login = match record {
+            Some(record) => record.login.clone().unwrap_or_default(),
+            None => owner_login(&path)?,
+        };
+        let size = directory_size(&path);
+        copies.push(CopySpec {
+            name,
+            size_bytes: size.bytes,
+            expires_at_wall_ms,
+            version: digest(&[&fingerprint(&path)?, &expires_at_wall_ms.to_le_bytes()]),
+            allocation_id: record.map_or(0, |record| record.assignment.allocation.0),
+            is_empty: size.bytes == 0 && size.file_count == 0,
+            source: CopySource::Directory { login, path, attempt: Some(attempt.key()) },
+        });
+    }
+    Ok(copies)
 }
 
 /// The login of a directory's owner; empty for the agent's own account. If an attempt has no output

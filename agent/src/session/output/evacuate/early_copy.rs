@@ -1,18 +1,14 @@
 //! Early copies: a spot VM may disappear without notice, so it copies each finished attempt that
 //! may have data which the coordinators lack.
 //!
-//! Every node already copies small outputs and short logs in other ways. An attempt that has
-//! nothing else is skipped here, so that an array of tiny tasks is not copied twice.
-//!
-//! If the cluster has a bucket, a node that is not a spot VM also makes early copies, but only of
-//! the attempts that have a large output.
+//! Every node already copies outputs and short logs in other ways. An attempt that has nothing else
+//! is skipped here, so that an array of tiny tasks is not copied twice.
 
 use super::copy_schedule::CopySchedule;
 use super::upload::Uploader;
 use super::{TaskAttempt, attempt, run_blocking};
-use crate::limits::{CODE_BYTES_MAX, CODE_FILES_MAX, LOG_REPLICA_HEAD_BYTES};
+use crate::limits::LOG_REPLICA_HEAD_BYTES;
 use crate::session::SessionState;
-use crate::uncopied_outputs::AttemptKey;
 use std::collections::BTreeSet;
 use std::{fs, io};
 use tokio::sync::watch;
@@ -41,14 +37,13 @@ pub(super) async fn copy_finished_attempts(
         return;
     }
     let paths = session.paths.clone();
-    let is_spot = requests.borrow().copy_after_each_attempt;
-    let needs_copy = if is_spot { may_have_uncopied_data } else { has_large_output };
+
     let classify_attempts = move || {
         // List the assignments after the attempts. An assignment exists before its attempts have
         // logs, so this order misses no attempt that is still running.
         let assigned_attempts = list_assigned_attempts(&paths)?;
         attempts.retain(|attempt| !assigned_attempts.contains(attempt));
-        let classify = |attempt| (attempt, needs_copy(&paths, attempt));
+        let classify = |attempt| (attempt, may_have_uncopied_data(&paths, attempt));
         Ok(attempts.into_iter().map(classify).collect::<Vec<_>>())
     };
     let uploader = Uploader::new(session);
@@ -65,25 +60,6 @@ pub(super) async fn copy_finished_attempts(
             schedule.record_success(attempt);
         }
     }
-}
-
-/// Whether the leader has said that this node is a spot VM.
-pub(crate) fn is_spot_vm(session: &SessionState) -> bool {
-    session.evacuation.request.borrow().copy_after_each_attempt
-}
-
-/// Copies the files of an attempt whose ranks have just exited, if it has a large output.
-pub(crate) async fn copy_large_outputs_on_spot_vm(
-    session: &SessionState,
-    key: AttemptKey,
-) -> Result<(), String> {
-    let attempt = TaskAttempt { job: key.job, task: key.task, number: key.attempt };
-    let paths = session.paths.clone();
-    if !run_blocking(move || Ok(has_large_output(&paths, attempt))).await.unwrap_or(true) {
-        return Ok(());
-    }
-    let problems = attempt::copy_attempt(session, &Uploader::new(session), attempt).await;
-    problems.into_iter().next().map_or(Ok(()), |problem| Err(problem.reason))
 }
 
 /// The attempts of the assignments that still have a shim directory. Their files may still change.
@@ -107,9 +83,7 @@ fn list_assigned_attempts(paths: &Paths) -> io::Result<BTreeSet<TaskAttempt>> {
 }
 
 fn may_have_uncopied_data(paths: &Paths, attempt: TaskAttempt) -> bool {
-    may_exceed_log_replicas(paths, attempt)
-        || has_undeclared_files(paths, attempt)
-        || has_large_output(paths, attempt)
+    may_exceed_log_replicas(paths, attempt) || has_undeclared_files(paths, attempt)
 }
 
 /// Whether the log replicas may lack part of an attempt's logs. Replicas contain none of a
@@ -135,14 +109,4 @@ fn has_undeclared_files(paths: &Paths, attempt: TaskAttempt) -> bool {
     let outputs_dir = paths.outputs(attempt.job, attempt.task, attempt.number);
     let files = record.and_then(|record| record.undeclared_files);
     files.is_some_and(|files| directory_size(&outputs_dir.join(&files.name)).file_count > 0)
-}
-
-/// Whether an attempt has an output that is too large for `crate::staging` to copy when the attempt
-/// finishes. That module stores each copy as a bundle, with the same size limits as a job's code.
-fn has_large_output(paths: &Paths, attempt: TaskAttempt) -> bool {
-    let Some(record) = OutputRecord::read(&attempt.directory(paths)) else { return false };
-    let outputs_dir = paths.outputs(attempt.job, attempt.task, attempt.number);
-    let mut sizes =
-        record.outputs.iter().map(|output| directory_size(&outputs_dir.join(&output.name)));
-    sizes.any(|size| size.bytes > CODE_BYTES_MAX || size.file_count as usize > CODE_FILES_MAX)
 }

@@ -4,10 +4,13 @@
 //! - `attempt`: finds the attempts on this node, and the copies that each of them needs
 //! - `batch`: uploads the data of batch workers
 //! - `checkpoint`: uploads the parts of managed checkpoints
-//! - `early_copy`: on a spot VM, or if the cluster has a bucket, copies finished attempts without
-//!   waiting for an evacuation
+//! - `outputs`: copies an attempt's outputs when it finishes, on any node
+//! - `early_copy`: on a spot VM, copies the rest of finished attempts without waiting for an
+//!   evacuation
+//! - `on_demand`: the evacuation for `yard node rm`
 //! - `log_archive`: the logs of an attempt as an archive
 //! - `upload`: stores one archive on two coordinators
+//! - `tree_upload`: sends one coordinator the segments of an archive that it lacks
 //! - `bucket_upload`: uploads the data of a large archive to the cluster's bucket
 //! - `unsaved`: summarizes for the leader all data that the evacuation has not saved
 //! - `local_data`: finds data on the node's own disks that evacuation cannot copy at all
@@ -29,13 +32,17 @@ mod early_copy;
 mod local_data;
 mod log_archive;
 mod metrics;
+mod on_demand;
+mod outputs;
+mod tree_upload;
 mod uncopied_data;
 mod unsaved;
 mod upload;
 
 pub(crate) use batch::{BatchUpload, BatchUploader};
 pub(crate) use checkpoint::{UploadFailure, upload_checkpoint_part};
-pub(crate) use early_copy::{copy_large_outputs_on_spot_vm, is_spot_vm};
+pub(crate) use on_demand::evacuate_on_demand;
+pub(crate) use outputs::{CopyOutcome, copy_outputs};
 pub(crate) use uncopied_data::describe_uncopied_data;
 
 use super::monitor::TaskAttempt;
@@ -81,9 +88,10 @@ pub(crate) struct EvacuationState {
     request: watch::Sender<Evacuate>,
     pub(in crate::session) answer_to_leader: watch::Sender<Option<EvacuationResult>>,
     /// Whether the node may power itself off when it cannot reach the coordinators. Such a node
-    /// copies small outputs and logs while it is idle.
+    /// copies its logs while it is idle.
     may_power_off: bool,
     chunk_permits: bucket_upload::ChunkPermits,
+    on_demand: on_demand::OnDemandEvacuation,
 }
 
 impl EvacuationState {
@@ -114,11 +122,8 @@ pub(super) async fn run(session: &SessionState) -> Infallible {
                 _ = requests.changed() => {}
                 never = evacuation => match never {},
             }
-        } else if request.copy_after_each_attempt
-            || request.has_bucket
-            || session.evacuation.may_power_off
-        {
-            if request.copy_after_each_attempt || request.has_bucket {
+        } else if request.copy_after_each_attempt || session.evacuation.may_power_off {
+            if request.copy_after_each_attempt {
                 early_copy::copy_finished_attempts(session, &mut early_copies, &requests).await;
             }
             if session.evacuation.may_power_off {

@@ -2,7 +2,7 @@
 //! (docs/adr/autoscaling.md).
 //!
 //! Such a node can neither evacuate nor ask which copies exist. So it prepares while it still has a
-//! lease: when idle, it copies small outputs and logs, and writes a **receipt** file for each
+//! lease: when idle, it copies outputs and logs, and writes a **receipt** file for each
 //! attempt that was copied in full.
 //!
 //! **Invariant:** a receipt holds a hash of the copied files' versions, so it covers no later
@@ -11,7 +11,6 @@
 use super::copy_schedule::CopySchedule;
 use super::upload::Uploader;
 use super::{TaskAttempt, attempt, list_attempts, local_data, run_blocking};
-use crate::limits::CODE_BYTES_MAX;
 use crate::session::SessionState;
 use std::collections::BTreeSet;
 use std::{fs, io};
@@ -68,7 +67,7 @@ fn describe_uncopied_files(paths: &Paths) -> io::Result<Option<String>> {
     Ok(None)
 }
 
-/// Copies the attempts whose outputs and logs are small, while the node is idle and has a lease.
+/// Copies the outputs and logs of attempts, while the node is idle and has a lease.
 /// Stops once `evacuation_requests` has a new request.
 pub(super) async fn copy_while_idle(
     session: &SessionState,
@@ -102,9 +101,7 @@ pub(super) async fn copy_while_idle(
         }
         let paths = session.paths.clone();
         let uncopied_size = run_blocking(move || uncopied_bytes(&paths, attempt_id)).await;
-        // A copy is stored as a bundle, so the size limit of code bundles applies.
-        let is_small = |bytes: u64| bytes <= CODE_BYTES_MAX;
-        if uncopied_size.is_ok_and(|bytes| bytes.is_some_and(is_small))
+        if uncopied_size.is_ok_and(|bytes| bytes.is_some())
             && let Some(problem) =
                 attempt::copy_attempt(session, &uploader, attempt_id).await.first()
         {

@@ -17,6 +17,8 @@ pub(super) struct EvacuationProblem {
     pub(super) reason: String,
     /// Whether a retry within seconds may succeed.
     pub(super) is_temporary: bool,
+    /// Whether the files could not be read on this node.
+    pub(super) is_unreadable: bool,
 }
 
 impl EvacuationProblem {
@@ -25,7 +27,7 @@ impl EvacuationProblem {
         unsaved_bytes: u64,
         reason: String,
     ) -> EvacuationProblem {
-        EvacuationProblem { job, unsaved_bytes, reason, is_temporary: true }
+        EvacuationProblem { job, unsaved_bytes, reason, is_temporary: true, is_unreadable: false }
     }
 
     pub(super) fn permanent(
@@ -33,7 +35,7 @@ impl EvacuationProblem {
         unsaved_bytes: u64,
         reason: String,
     ) -> EvacuationProblem {
-        EvacuationProblem { job, unsaved_bytes, reason, is_temporary: false }
+        EvacuationProblem { job, unsaved_bytes, reason, is_temporary: false, is_unreadable: false }
     }
 }
 

@@ -1,16 +1,16 @@
-//! Stores one archive on two coordinators. The archive is streamed to both while it is being
+//! Stores one archive on two coordinators. The archive is streamed to each while it is being
 //! created, so it takes no space on the node. A coordinator may instead direct the archive to the
 //! cluster's bucket. The archive is then streamed there, and the coordinators receive only its
 //! stub.
 
 use super::TaskAttempt;
-use super::archive_stream::{ArchiveSpec, PIECE_BYTES_MAX, stream_archive};
+use super::archive_stream::{PIECE_BYTES_MAX, stream_archive};
 use super::bucket_upload::{UploadedObject, upload_to_bucket};
+use super::tree_upload::upload_tree;
 use super::unsaved::{EvacuationProblem, UNKNOWN_SIZE};
 use crate::cluster::link;
 use crate::limits::REPLICA_COUNT;
 use crate::session::SessionState;
-use bytes::Bytes;
 use futures_util::future::join_all;
 use parking_lot::{Mutex, MutexGuard};
 use std::collections::BTreeMap;
@@ -18,8 +18,7 @@ use std::io;
 use std::path::PathBuf;
 use std::time::Duration;
 use tokio::sync::mpsc;
-use tokio::time::{sleep, timeout};
-use tokio_stream::wrappers::ReceiverStream;
+use tokio::time::timeout;
 use tonic::{Code, Status};
 use yard_agent_base::logs::AttemptLogs;
 use yard_agent_sys::wall_ms;
@@ -32,14 +31,11 @@ use yard_proto::internal::{
     PutOutputResponse,
 };
 use yard_runtime::digest::Hash;
-use yard_runtime::shutdown::CancellationToken;
 
-/// How long a coordinator may take to accept a piece, or to answer whether it needs a copy. This
-/// must be less than 30 seconds: while one coordinator stalls, the other receives nothing, and a
-/// coordinator aborts an upload after 30 seconds without data.
-const STALL_TIMEOUT: Duration = Duration::from_secs(20);
-/// How long a coordinator may take to respond after the last piece of an upload was queued.
-const UPLOAD_RESPONSE_TIMEOUT: Duration = STALL_TIMEOUT.saturating_mul(3);
+/// How long a coordinator may take to answer whether it needs a copy.
+const QUERY_TIMEOUT: Duration = Duration::from_secs(20);
+/// How long it may take to receive and store a stub.
+const STUB_TIMEOUT: Duration = Duration::from_secs(120);
 /// The number of archive pieces that are queued for one coordinator.
 const QUEUED_PIECES_MAX: usize = 4;
 
@@ -49,7 +45,7 @@ pub(super) struct CopySpec {
     pub(super) name: String,
     pub(super) source: CopySource,
     pub(super) size_bytes: u64,
-    /// When the files expire.
+    /// When the files expire; `u64::MAX` for never.
     pub(super) expires_at_wall_ms: u64,
     /// A hash that changes whenever the copy's files change.
     pub(super) version: Hash,
@@ -85,17 +81,19 @@ pub(super) struct Uploader<'a> {
 
 /// The responses of the coordinators about one copy.
 #[derive(Debug, Default)]
-struct ResponseTally {
-    coordinator_count: usize,
-    stored_count: usize,
+pub(super) struct ResponseTally {
+    pub(super) coordinator_count: usize,
+    /// The coordinators that have the copy.
+    pub(super) holders: Vec<MemberId>,
     /// The number of coordinators that have no record of the attempt. They accept no copy of its
     /// files.
-    not_found_count: usize,
+    pub(super) not_found_count: usize,
     /// Whether a coordinator reported that the job was removed.
-    is_job_removed: bool,
+    pub(super) is_job_removed: bool,
     /// Whether a coordinator reported that it stores the copy's data in the bucket.
-    is_in_bucket: bool,
-    first_problem: Option<EvacuationProblem>,
+    pub(super) is_in_bucket: bool,
+    /// The first problem. `None` once enough coordinators have the copy, or it is not needed.
+    pub(super) problem: Option<EvacuationProblem>,
 }
 
 impl ResponseTally {
@@ -107,7 +105,7 @@ impl ResponseTally {
         if self.is_job_removed {
             0
         } else {
-            required_replica_count.saturating_sub(self.stored_count)
+            required_replica_count.saturating_sub(self.holders.len())
         }
     }
 
@@ -133,7 +131,7 @@ impl ResponseTally {
         let problem = match response {
             Ok(PutOutputResponse { is_stored, is_job_removed, uses_bucket, .. }) => {
                 self.is_in_bucket |= is_stored && uses_bucket;
-                self.stored_count += usize::from(is_stored);
+                self.holders.extend(is_stored.then_some(id));
                 self.is_job_removed |= is_job_removed;
                 return !is_stored && !is_job_removed;
             }
@@ -155,7 +153,7 @@ impl ResponseTally {
                 format!("coordinator {id}: {}", status.message()),
             ),
         };
-        self.first_problem.get_or_insert(problem);
+        self.problem.get_or_insert(problem);
         false
     }
 }
@@ -174,20 +172,41 @@ impl<'a> Uploader<'a> {
         copy: &CopySpec,
         listing: Option<OutputListing>,
     ) -> Result<DurableStorage, EvacuationProblem> {
+        let mut tally = self.store_on_coordinators(attempt, copy, listing).await;
+        tally.problem.take().map_or_else(|| Ok(tally.storage()), Err)
+    }
+
+    /// Like [`Uploader::store`], but also reports which coordinators have the copy.
+    pub(super) async fn store_on_coordinators(
+        &self,
+        attempt: TaskAttempt,
+        copy: &CopySpec,
+        listing: Option<OutputListing>,
+    ) -> ResponseTally {
+        let mut tally = ResponseTally::default();
+        tally.problem = self.try_coordinators(attempt, copy, listing, &mut tally).await.err();
+        tally
+    }
+
+    async fn try_coordinators(
+        &self,
+        attempt: TaskAttempt,
+        copy: &CopySpec,
+        listing: Option<OutputListing>,
+        tally: &mut ResponseTally,
+    ) -> Result<(), EvacuationProblem> {
         let members = self.session.cluster.roster_store.subscribe().borrow().members.clone();
         let preferred_ids =
             coordinators_by_log_replica_preference(attempt.job, members.iter().map(|(id, _)| *id));
         let mut candidates = preferred_ids
             .iter()
             .filter_map(|id| members.iter().find(|(member_id, _)| member_id == id));
-        let mut tally =
-            ResponseTally { coordinator_count: members.len(), ..ResponseTally::default() };
+        tally.coordinator_count = members.len();
         let header_for = |listing, purpose| build_header_message(attempt, copy, listing, purpose);
         // A coordinator that has chosen the bucket, and the object once it is uploaded.
         let mut bucket_coordinator = None;
         let mut object = None;
-        // The first answer decides, so that all coordinators get the same archive.
-        let mut accepts_chunks = None;
+
         loop {
             let mut targets = Vec::new();
             while targets.len() < tally.missing_replica_count() {
@@ -195,9 +214,7 @@ impl<'a> Uploader<'a> {
                 let client = self.get_or_connect(*id, address);
                 let response =
                     query_coordinator(client.clone(), header_for(None, PutPurpose::Query)).await;
-                if let Ok(response) = &response {
-                    accepts_chunks.get_or_insert(response.accepts_chunks);
-                }
+
                 match &response {
                     Ok(response) if response.uses_bucket => {
                         bucket_coordinator = client.clone().ok();
@@ -212,7 +229,7 @@ impl<'a> Uploader<'a> {
                 }
             }
             if tally.missing_replica_count() == 0 || (tally.is_attempt_unknown() && copy.is_empty) {
-                return Ok(tally.storage());
+                return Ok(());
             }
             if tally.is_attempt_unknown() {
                 let reason = format!(
@@ -230,18 +247,20 @@ impl<'a> Uploader<'a> {
                         "no coordinator is known".into(),
                     )
                 };
-                return Err(tally.first_problem.unwrap_or_else(no_coordinator_problem));
+                return Err(tally.problem.take().unwrap_or_else(no_coordinator_problem));
             }
-            let archive = ArchiveSpec { copy, uses_chunks: accepts_chunks == Some(true) };
+
             if let Some(coordinator) = bucket_coordinator.take().filter(|_| object.is_none()) {
                 let query_message = header_for(None, PutPurpose::Query);
-                object = Some(self.upload_object(archive, coordinator, query_message).await?);
+                object = Some(self.upload_object(copy, coordinator, query_message).await?);
             }
             let header_message = header_for(listing.clone(), PutPurpose::Upload);
-            for (id, response) in
-                self.send(archive, object.as_ref(), targets, header_message).await?
-            {
-                tally.record_response(id, response);
+            let uploads = targets.into_iter().map(|(id, client)| {
+                let upload = self.send(copy, object.as_ref(), client, header_message.clone());
+                async move { (id, upload.await) }
+            });
+            for (id, response) in join_all(uploads).await {
+                tally.record_response(id, response?);
             }
         }
     }
@@ -250,7 +269,7 @@ impl<'a> Uploader<'a> {
     /// others if that one fails.
     async fn upload_object(
         &self,
-        archive: ArchiveSpec<'_>,
+        copy: &CopySpec,
         coordinator: link::Client,
         query_message: PutOutputRequest,
     ) -> Result<UploadedObject, EvacuationProblem> {
@@ -260,37 +279,39 @@ impl<'a> Uploader<'a> {
         let others = members.iter().flat_map(|(id, address)| self.get_or_connect(*id, address));
         let coordinators = [coordinator].into_iter().chain(others).collect();
         let (archive_result, upload_result) = tokio::join!(
-            stream_archive(self.session, archive, piece_tx),
+            stream_archive(self.session, copy, piece_tx),
             upload_to_bucket(permits, coordinators, query_message, piece_rx)
         );
         archive_result.map_err(archive_problem).and(upload_result)
     }
 
-    /// Sends the archive of a copy to coordinators, or only its stub if it is in the bucket.
+    /// Sends the archive of a copy to a coordinator, or only its stub if it is in the bucket. Fails
+    /// if the archive cannot be read.
     async fn send(
         &self,
-        archive: ArchiveSpec<'_>,
+        copy: &CopySpec,
         object: Option<&UploadedObject>,
-        targets: Vec<(MemberId, link::Client)>,
-        mut header_message: PutOutputRequest,
-    ) -> Result<Vec<(MemberId, Result<PutOutputResponse, Status>)>, EvacuationProblem> {
-        let (piece_tx, piece_rx) = mpsc::channel(QUEUED_PIECES_MAX);
+        mut client: link::Client,
+        header_message: PutOutputRequest,
+    ) -> Result<Result<PutOutputResponse, Status>, EvacuationProblem> {
         if let Some(object) = object {
-            header_message = object.stub_header(header_message);
+            let pieces = object.stub_data.chunks(PIECE_BYTES_MAX).map(|piece| PutOutputRequest {
+                payload: Some(Payload::Data(object.stub_data.slice_ref(piece))),
+            });
+            let messages: Vec<_> =
+                [object.stub_header(header_message)].into_iter().chain(pieces).collect();
+            let response =
+                timeout(STUB_TIMEOUT, client.put_output(tokio_stream::iter(messages))).await;
+            return Ok(response
+                .unwrap_or_else(|_| Err(timeout_status()))
+                .map(tonic::Response::into_inner));
         }
-        let produce_pieces = async move {
-            let Some(object) = object else {
-                return stream_archive(self.session, archive, piece_tx).await;
-            };
-            for piece in object.stub_data.chunks(PIECE_BYTES_MAX) {
-                // If all uploads have failed, their responses give the cause.
-                let _ = piece_tx.send(object.stub_data.slice_ref(piece)).await;
-            }
-            Ok(())
-        };
-        let (archive_result, responses) =
-            tokio::join!(produce_pieces, send_to_all(targets, header_message, piece_rx));
-        archive_result.map(|()| responses).map_err(archive_problem)
+        let (piece_tx, piece_rx) = mpsc::channel(QUEUED_PIECES_MAX);
+        let (archive_result, response) = tokio::join!(
+            stream_archive(self.session, copy, piece_tx),
+            upload_tree(client, header_message, piece_rx)
+        );
+        archive_result.map(|()| response).map_err(archive_problem)
     }
 
     fn lock_clients(&self) -> MutexGuard<'_, BTreeMap<MemberId, Result<link::Client, Status>>> {
@@ -309,7 +330,8 @@ impl<'a> Uploader<'a> {
 }
 
 fn archive_problem(error: io::Error) -> EvacuationProblem {
-    EvacuationProblem::temporary(None, UNKNOWN_SIZE, error.to_string())
+    let problem = EvacuationProblem::temporary(None, UNKNOWN_SIZE, error.to_string());
+    EvacuationProblem { is_unreadable: true, ..problem }
 }
 
 fn is_unreachable(status: &Status) -> bool {
@@ -364,58 +386,8 @@ pub(super) async fn query_coordinator(
 ) -> Result<PutOutputResponse, Status> {
     let mut client = client?;
     let response =
-        timeout(STALL_TIMEOUT, client.put_output(tokio_stream::once(header_message))).await;
+        timeout(QUERY_TIMEOUT, client.put_output(tokio_stream::once(header_message))).await;
     Ok(response.map_err(|_| timeout_status())??.into_inner())
-}
-
-/// Sends the pieces to all targets. A target that fails or stalls does not stop the others.
-async fn send_to_all(
-    targets: Vec<(MemberId, link::Client)>,
-    header_message: PutOutputRequest,
-    mut pieces: mpsc::Receiver<Bytes>,
-) -> Vec<(MemberId, Result<PutOutputResponse, Status>)> {
-    // Start the calls only once the first piece is ready: a coordinator would time out while the
-    // files are being hashed.
-    let Some(first_piece) = pieces.recv().await else { return Vec::new() };
-    // The token serves as a one-time event: it is cancelled once there is nothing more to send.
-    let all_sent_token = &CancellationToken::new();
-    let mut queues = Vec::new();
-    let mut calls = Vec::new();
-    for (id, mut client) in targets {
-        let (queue, request_rx) = mpsc::channel(QUEUED_PIECES_MAX);
-        let _ = queue.try_send(header_message.clone());
-        queues.push(queue);
-        calls.push(async move {
-            let timeout_after_send = async {
-                all_sent_token.cancelled().await;
-                sleep(UPLOAD_RESPONSE_TIMEOUT).await;
-            };
-            tokio::select! {
-                response = client.put_output(ReceiverStream::new(request_rx)) => {
-                    (id, response.map(tonic::Response::into_inner))
-                }
-                () = timeout_after_send => (id, Err(timeout_status())),
-            }
-        });
-    }
-    let feed_queues = async move {
-        let mut next_piece = Some(first_piece);
-        while let Some(data) = next_piece.filter(|_| !queues.is_empty()) {
-            for queue in std::mem::take(&mut queues) {
-                let request = PutOutputRequest { payload: Some(Payload::Data(data.clone())) };
-                if queue.send_timeout(request, STALL_TIMEOUT).await.is_ok() {
-                    queues.push(queue);
-                }
-            }
-            next_piece = pieces.recv().await;
-        }
-        // Dropping the queues completes the uploads. Dropping `pieces` stops the archive writer if
-        // all uploads have failed.
-        drop((queues, pieces));
-        all_sent_token.cancel();
-    };
-    let ((), responses) = tokio::join!(feed_queues, join_all(calls));
-    responses
 }
 
 #[cfg(test)]
@@ -440,7 +412,7 @@ mod tests {
         }
         (
             tally.missing_replica_count(),
-            tally.first_problem.map(|problem| problem.reason).unwrap_or_default(),
+            tally.problem.map(|problem| problem.reason).unwrap_or_default(),
         )
     }
 

@@ -16,12 +16,15 @@ const ORDINARY_COPY: Option<u64> = None;
 const EVACUATED_COPY: Option<u64> = Some(u64::MAX);
 
 /// Flips one bit in the only bundle on the disk, at the first occurrence of `text`.
-fn corrupt(disk: &MemoryDisk, text: &str) {
-    let [name] = &disk.file_names()[..] else { panic!("{:?}", disk.file_names()) };
-    let mut bytes = disk.read_file(name).unwrap();
-    let offset = bytes.windows(text.len()).position(|window| window == text.as_bytes()).unwrap();
+pub(super) fn corrupt(disk: &MemoryDisk, text: &str) {
+    let find = |name: String| {
+        let bytes = disk.read_file(&name).unwrap();
+        let offset = bytes.windows(text.len()).position(|window| window == text.as_bytes())?;
+        Some((name, bytes, offset))
+    };
+    let (name, mut bytes, offset) = disk.file_names().into_iter().find_map(find).unwrap();
     bytes[offset] ^= 1;
-    disk.overwrite_file(name, &bytes);
+    disk.overwrite_file(&name, &bytes);
 }
 
 /// Converts the only bundle on the disk to the old format, without block checksums.
@@ -157,7 +160,7 @@ async fn damaged_copy_stays_listed_across_restarts_until_replaced_or_removed() {
             if should_replace {
                 store_copy(&store, JOB, "weights", ORDINARY_COPY).await.unwrap()
             } else {
-                store.remove_copies_of_jobs(|_| true).await.unwrap()
+                store.remove_copies_if(|_, _| true).await.unwrap()
             }
             assert!(
                 open_output_store(&disk, NO_EVACUATION_SPACE)
@@ -181,7 +184,7 @@ async fn unidentifiable_copy_stays_on_the_disk_until_it_expires() {
     // `model` is the output's name in the table of contents, which identifies the copy.
     corrupt(&disk, "model");
     let store = open_output_store(&disk, NO_EVACUATION_SPACE);
-    store.collect_garbage(Default::default()).await.unwrap();
+    store.remove_expired_copies().await.unwrap();
     assert_eq!((jobs_with_copies(&store).await, disk.file_names().len()), (vec![], 1));
     store.with_index(|index, _| index.remove_expired(u64::MAX)).unwrap();
     assert!(disk.file_names().is_empty());
@@ -195,24 +198,7 @@ async fn damaged_evacuated_copy_counts_as_missing_but_its_intact_files_are_reada
     // The first file is so long that a read at its start does not reach the damage.
     let first_text = "y".repeat(300_000);
     let manifest = manifest_of_texts(&[&first_text, &large_file_text]);
-    let retention = EvacuationMetadata {
-        expires_wall_ms: u64::MAX,
-        version: [7; 32],
-        output_listing: Vec::new(),
-        object: None,
-    };
-    let manifest_bytes = manifest.to_bytes().into();
-    let contents = manifest.contents();
-    let mut upload = store
-        .begin_evacuated(
-            OWNER,
-            manifest_bytes,
-            contents,
-            (copy_label(JOB), retention),
-            EvacuationQuota::All,
-        )
-        .await
-        .unwrap();
+    let mut upload = begin_copy(&store, new_copy(copy_label(JOB)), &manifest).await.unwrap();
     upload.write(format!("{first_text}{large_file_text}").into()).await.unwrap();
     upload.finish().await.unwrap();
     corrupt(&disk, "marker");

@@ -3,106 +3,68 @@
 
 use super::*;
 
-const THIRD_USER: PrincipalId = PrincipalId(3);
-
-/// Opens an output store in which the copies from node 2 are evictable, because that node still
-/// serves the originals. [`copy_label`] creates labels for node 2.
-async fn open_evictable_store(disk: &MemoryDisk) -> BundleStore {
-    let evacuated_bytes_max = 1 << 20;
-    let store = open_output_store(disk, evacuated_bytes_max);
-    store.set_serving_nodes([NodeId(2)].into()).await.unwrap();
-    store
-}
-
-/// Stores a small output copy, and advances the clock so that the next copy is newer.
-async fn store_small_copy(
+/// Uploads code with one file, and lets its protection from eviction end.
+async fn upload_old_code(
     store: &BundleStore,
     owner: PrincipalId,
-    label: CopyLabel,
+    name: &str,
 ) -> Result<(), BundleError> {
-    let file_list = manifest_of(&["a"]).to_bytes().into();
-    let contents = vec![content_of("a")];
-    let mut upload = store.begin_upload(owner, file_list, contents, Some(label)).await?;
-    upload.write("a".into()).await?;
-    upload.finish().await?;
-    advance_clock(10).await;
-    Ok(())
+    upload_files(store, owner, &[name]).await?;
+    advance_clock(2 * BUNDLE_EVICTION_GRACE_MS).await;
+    store.collect_garbage(BTreeSet::new()).await
 }
 
-fn label_on_lost_node(job: u64) -> CopyLabel {
-    CopyLabel { node: NodeId(1), ..copy_label(job) }
+async fn stored_names<'a>(
+    store: &BundleStore,
+    owner: PrincipalId,
+    names: &[&'a str],
+) -> Vec<&'a str> {
+    let mut stored = Vec::new();
+    for name in names {
+        stored.extend(store.has_tree(tree_id(owner, &[name])).await.unwrap().then_some(*name));
+    }
+    stored
 }
 
 #[tokio::test(start_paused = true)]
-async fn oldest_copies_of_the_user_who_stores_the_most_are_evicted() {
-    let store = open_evictable_store(&MemoryDisk::default()).await;
+async fn oldest_code_of_the_user_who_stores_the_most_is_evicted() {
+    let store = open_code_store(&MemoryDisk::default());
     change_settings(&store, |settings| settings.total_max.bundle_count = 4);
-    store_small_copy(&store, OWNER, copy_label(1)).await.unwrap();
-    for job in 10..20 {
-        store_small_copy(&store, OTHER_USER, copy_label(job)).await.unwrap();
+    upload_old_code(&store, OWNER, "a").await.unwrap();
+    let names = ["b", "c", "d", "e", "f"];
+    for name in names {
+        upload_old_code(&store, OTHER_USER, name).await.unwrap();
     }
-    assert_eq!(jobs_with_copies(&store).await, [1, 17, 18, 19]);
-    store_small_copy(&store, THIRD_USER, copy_label(2)).await.unwrap();
-    assert_eq!(
-        jobs_with_copies(&store).await,
-        [1, 2, 18, 19],
-        "the user who stores the most loses a copy to make space for others"
-    );
-}
-
-#[tokio::test(start_paused = true)]
-async fn upload_evicts_neither_copies_from_a_lost_node_nor_copies_of_a_user_who_stores_less() {
-    let store = open_evictable_store(&MemoryDisk::default()).await;
-    change_settings(&store, |settings| settings.total_max.bundle_count = 3);
-    store_small_copy(&store, OWNER, copy_label(1)).await.unwrap();
-    for job in [10, 11] {
-        store_small_copy(&store, OTHER_USER, label_on_lost_node(job)).await.unwrap();
-    }
-    let error = store_small_copy(&store, OTHER_USER, copy_label(12)).await.unwrap_err();
-    assert!(error.to_string().contains("output copies fill"), "{error}");
-    assert_eq!(jobs_with_copies(&store).await, [1, 10, 11]);
-}
-
-#[tokio::test(start_paused = true)]
-async fn running_upload_is_not_evicted() {
-    let store = open_evictable_store(&MemoryDisk::default()).await;
-    change_settings(&store, |settings| settings.total_max.bundle_count = 1);
-    let file_list = manifest_of(&["a"]).to_bytes().into();
-    let contents = vec![content_of("a")];
-    let mut running_upload =
-        store.begin_upload(OWNER, file_list, contents, Some(copy_label(1))).await.unwrap();
-    advance_clock(10).await;
-    store_small_copy(&store, OWNER, copy_label(2)).await.unwrap_err();
-    running_upload.write("a".into()).await.unwrap();
-    running_upload.finish().await.unwrap();
-    assert_eq!(jobs_with_copies(&store).await, [1]);
+    assert_eq!(stored_names(&store, OWNER, &["a"]).await, ["a"]);
+    assert_eq!(stored_names(&store, OTHER_USER, &names).await, ["d", "e", "f"]);
 }
 
 #[tokio::test(start_paused = true)]
 async fn full_disk_causes_eviction_only_if_that_frees_enough_space() {
     let disk = MemoryDisk::default();
-    let store = open_evictable_store(&disk).await;
-    for job in 1..4 {
-        store_small_copy(&store, OWNER, copy_label(job)).await.unwrap();
+    let store = open_code_store(&disk);
+    let names = ["a", "b", "c"];
+    for name in names {
+        upload_old_code(&store, OWNER, name).await.unwrap();
     }
     let set_free_bytes = |bytes: u64| disk.set_capacity(Some(disk.used_bytes() + bytes));
     // Eviction aims to leave `BUNDLES_FREE_BYTES_MIN` free. If that target is out of reach, it aims
     // for the lower `FALLBACK_FREE_BYTES_MIN`. Here the free space is so far below a target that
-    // evicting the small copies would not reach it, so they stay.
+    // evicting the small bundles would not reach it, so they stay.
     for free_bytes in [BUNDLES_FREE_BYTES_MIN / 2, FALLBACK_FREE_BYTES_MIN / 2] {
         set_free_bytes(free_bytes);
         store.collect_garbage(BTreeSet::new()).await.unwrap();
-        let error = store_small_copy(&store, OWNER, copy_label(4)).await.unwrap_err();
+        let error = upload_files(&store, OWNER, &["d"]).await.unwrap_err();
         assert!(matches!(error, BundleError::Full(Shortage::Disk(_))), "{error}");
-        assert_eq!(jobs_with_copies(&store).await, [1, 2, 3]);
+        assert_eq!(stored_names(&store, OWNER, &names).await, names);
     }
-    // If the free space is one byte below a target, evicting the oldest copy is enough.
-    for (free_bytes, expected_jobs) in
-        [(BUNDLES_FREE_BYTES_MIN, &[2, 3][..]), (FALLBACK_FREE_BYTES_MIN, &[3])]
+    // If the free space is one byte below a target, evicting the oldest bundle is enough.
+    for (free_bytes, expected) in
+        [(BUNDLES_FREE_BYTES_MIN, &names[1..]), (FALLBACK_FREE_BYTES_MIN, &names[2..])]
     {
         set_free_bytes(free_bytes - 1);
         store.collect_garbage(BTreeSet::new()).await.unwrap();
-        assert_eq!(jobs_with_copies(&store).await, expected_jobs);
+        assert_eq!(stored_names(&store, OWNER, &names).await, expected);
     }
 }
 
@@ -198,28 +160,20 @@ async fn after_a_restart_no_code_is_evicted_until_the_unfinished_jobs_are_known(
 }
 
 #[tokio::test(start_paused = true)]
-async fn copy_from_another_coordinator_keeps_its_time_of_last_use_and_evicts_nothing() {
-    let store = open_evictable_store(&MemoryDisk::default()).await;
+async fn code_from_another_coordinator_keeps_its_time_of_last_use_and_evicts_nothing() {
+    let store = open_code_store(&MemoryDisk::default());
     change_settings(&store, |settings| settings.total_max.bundle_count = 1);
     let inherited_used_at_ms = 5;
-    let begin_replica = |job| {
-        let no_retention = None;
-        let file_list = manifest_of(&["empty"]).to_bytes().into();
-        let contents = vec![content_of("empty")];
-        store.begin_replica(
-            OWNER,
-            file_list,
-            contents,
-            Some(copy_label(job)),
-            no_retention,
-            inherited_used_at_ms,
-        )
+    let begin_replica = |name: &str| {
+        let file_list = manifest_of(&[name]).to_bytes().into();
+        store.begin_replica(OWNER, file_list, vec![content_of(name)], inherited_used_at_ms)
     };
-    begin_replica(1).await.unwrap().finish().await.unwrap();
-    assert!(matches!(begin_replica(2).await, Err(BundleError::Full(_))));
+    begin_replica("empty").await.unwrap().finish().await.unwrap();
+    assert!(matches!(begin_replica("a").await, Err(BundleError::Full(_))));
+    let tree = tree_id(OWNER, &["empty"]);
     assert_eq!(
-        store.describe_copy(copy_label(1)).await.unwrap(),
-        Some((OWNER, None, inherited_used_at_ms))
+        store.find_complete_trees([tree].into()).await.unwrap(),
+        [(tree, inherited_used_at_ms)]
     );
 }
 
@@ -227,21 +181,9 @@ async fn copy_from_another_coordinator_keeps_its_time_of_last_use_and_evicts_not
 async fn one_user_takes_at_most_half_of_the_space_for_evacuated_copies() {
     let evacuated_bytes_max = 1_200;
     let store = open_output_store(&MemoryDisk::default(), evacuated_bytes_max);
-    let version = [0; 32];
     let evacuate = async |owner: PrincipalId, job: u64, quota: EvacuationQuota| {
-        let file_list = manifest_of(&["empty"]).to_bytes().into();
-        let contents = vec![content_of("empty")];
-        let retention = EvacuationMetadata {
-            expires_wall_ms: u64::MAX,
-            version,
-            output_listing: Vec::new(),
-            object: None,
-        };
-        store
-            .begin_evacuated(owner, file_list, contents, (copy_label(job), retention), quota)
-            .await?
-            .finish()
-            .await
+        let copy = NewCopy { owner, quota, ..new_copy(copy_label(job)) };
+        begin_copy(&store, copy, &manifest_of(&["empty"])).await?.finish().await
     };
     evacuate(OWNER, 1, EvacuationQuota::Half).await.unwrap();
     let error = evacuate(OWNER, 2, EvacuationQuota::Half).await.unwrap_err();
@@ -257,23 +199,23 @@ async fn one_user_takes_at_most_half_of_the_space_for_evacuated_copies() {
 #[tokio::test(start_paused = true)]
 async fn large_job_is_removed_in_batches_and_frees_its_space() {
     let disk = MemoryDisk::default();
-    let store = open_evictable_store(&disk).await;
-    for task in 0..300 {
-        store_small_copy(&store, OWNER, CopyLabel { task, ..copy_label(1) }).await.unwrap();
+    let store = open_output_store(&disk, /* evacuated_bytes_max */ 1 << 20);
+    for label in (0..300).map(|task| CopyLabel { task, ..copy_label(1) }).chain([copy_label(2)]) {
+        let upload = begin_copy(&store, new_copy(label), &manifest_of(&["empty"])).await;
+        upload.unwrap().finish().await.unwrap();
     }
-    store_small_copy(&store, OWNER, copy_label(2)).await.unwrap();
     // The removal calls `should_remove` for job 2 while it selects the last batch. This is the
     // number of files on the disk at that moment.
     let file_count = Arc::new(Mutex::new(0));
     let observed_disk = disk.clone();
     let shared_file_count = Arc::clone(&file_count);
-    let should_remove = move |job: JobId| {
+    let should_remove = move |&CopyLabel { job, .. }: &CopyLabel, _| {
         if job == JobId(2) {
             *shared_file_count.lock() = observed_disk.file_names().len();
         }
         job == JobId(1)
     };
-    store.remove_copies_of_jobs(should_remove).await.unwrap();
+    store.remove_copies_if(should_remove).await.unwrap();
     assert!((2..300).contains(&*file_count.lock()), "{file_count:?}");
     assert_eq!((jobs_with_copies(&store).await, disk.file_names().len()), (vec![2], 1));
     assert_eq!(store.index.lock().accounts[&OWNER].usage.bundle_count, 1);

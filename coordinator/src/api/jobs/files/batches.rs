@@ -4,7 +4,7 @@
 
 use super::checkpoint::CheckpointFiles;
 use super::targets::FileTarget;
-use super::{FILE_MESSAGE_TIMEOUT, StoredCopy, is_job_code, one_by_one, response_stream};
+use super::{FILE_MESSAGE_TIMEOUT, StoredCopy, job_of, one_by_one, response_stream};
 use crate::api::Api;
 use crate::api::auth::ApiCaller;
 use crate::api::shared::read::View;
@@ -13,7 +13,6 @@ use crate::api::shared::serve::serve;
 use crate::api::shared::stored_files::StoredPath;
 use crate::sessions::ResponseStream;
 use futures_util::{StreamExt, stream};
-use yard_common::id::JobId;
 use yard_common::limits::{FILE_BATCH_LEN_MAX, FILE_PATH_BYTES_MAX};
 use yard_proto::internal::agent_data_message::Payload as AgentPayload;
 use yard_proto::internal::{FileBatchRequest, ListDirectoryRequest, coordinator_data_message};
@@ -46,7 +45,7 @@ impl Api {
     ) -> Result<ResponseStream<v1::ListTreeResponse>, Refusal> {
         let view = self.view(caller, None).await?;
         let location = request.place.unwrap_or_default();
-        let job = location.volume.is_empty().then_some(JobId(location.job_id));
+        let job = job_of(&location);
         let pages = self.list_tree_at(&view, &location).await?;
         Ok(self.while_role_held(caller, job, view.role_for_files(&location)?, pages))
     }
@@ -58,7 +57,7 @@ impl Api {
     ) -> Result<ResponseStream<v1::ReadFilesResponse>, Refusal> {
         let view = self.view(caller, None).await?;
         let location = request.place.unwrap_or_default();
-        let job = location.volume.is_empty().then_some(JobId(location.job_id));
+        let job = job_of(&location);
         let files = self.read_files_at(&view, &location, request.files).await?;
         Ok(self.while_role_held(caller, job, view.role_for_files(&location)?, files))
     }
@@ -127,8 +126,8 @@ impl Api {
         view: &View,
         location: &v1::FilePlace,
     ) -> Result<Source, Refusal> {
-        if is_job_code(location) {
-            return Ok(Source::Stored(StoredPath::in_code_bundle(view, location)?));
+        if let Some(path) = StoredPath::without_node(view, location)? {
+            return Ok(Source::Stored(path));
         }
         if let Some(checkpoint) = self.checkpoint_files_at(view, location).await? {
             return Ok(Source::Checkpoint(checkpoint));

@@ -64,7 +64,7 @@ impl Api {
     ) -> Result<ResponseStream<v1::ReadFileResponse>, Refusal> {
         let view = self.view(caller, None).await?;
         let location = request.place.clone().unwrap_or_default();
-        let job = location.volume.is_empty().then_some(JobId(location.job_id));
+        let job = job_of(&location);
         let chunks = self.read_file_at(&view, request).await?;
         let required_access = view.role_for_files(&location)?;
         // The stream ends if the caller loses that access.
@@ -84,10 +84,8 @@ impl Api {
         let after_name = page::after_key(page.as_ref());
         let rows_max = page::rows_max(page.as_ref());
         let to_page = |entries| page_of(entries, after_name, rows_max);
-        let file_list = if is_job_code(&location) {
-            to_page(
-                self.list_stored_directory(&StoredPath::in_code_bundle(view, &location)?).await?,
-            )
+        let file_list = if let Some(path) = StoredPath::without_node(view, &location)? {
+            to_page(self.list_stored_directory(&path).await?)
         } else {
             let target = self.resolve_file_target(view, &location).await?;
             let (assignment, volume) = target.request_fields();
@@ -152,10 +150,8 @@ impl Api {
         if let Some(checkpoint) = self.checkpoint_files_at(view, &location).await? {
             return checkpoint.read(offset, len);
         }
-        if is_job_code(&location) {
-            return self
-                .read_stored_file(&StoredPath::in_code_bundle(view, &location)?, offset, len)
-                .await;
+        if let Some(path) = StoredPath::without_node(view, &location)? {
+            return self.read_stored_file(&path, offset, len).await;
         }
         let target = self.resolve_file_target(view, &location).await?;
         let copy = match self.stored_copy_for(view, &target, &location) {
@@ -201,6 +197,20 @@ impl Api {
         Ok(Box::pin(stream::iter(first_chunk).chain(chunks)))
     }
 
+    /// Authorizes access to `location`, and returns the stored tree that would have its files;
+    /// `None` if such files are never stored. Does not cover checkpoints.
+    pub(crate) async fn stored_tree_at(
+        &self,
+        view: &View,
+        location: &v1::FilePlace,
+    ) -> Result<Option<StoredPath>, Refusal> {
+        if let Some(path) = StoredPath::without_node(view, location)? {
+            return Ok(Some(path));
+        }
+        let target = self.resolve_file_target(view, location).await?;
+        Ok(self.stored_copy_for(view, &target, location).map(|copy| copy.path))
+    }
+
     /// The coordinators' copy of the files at `location`. `None` if such files are never copied.
     fn stored_copy_for(
         &self,
@@ -214,8 +224,9 @@ impl Api {
     }
 }
 
-fn is_job_code(location: &v1::FilePlace) -> bool {
-    location.volume.is_empty() && location.root() == v1::FileRoot::Code
+/// The job whose files are at `location`; `None` for a volume and for named data.
+fn job_of(location: &v1::FilePlace) -> Option<JobId> {
+    (location.volume.is_empty() && location.data.is_empty()).then_some(JobId(location.job_id))
 }
 
 /// Whether to try the coordinators' copy after this error from a node: the node may be restarting,

@@ -15,7 +15,7 @@ use futures_util::{StreamExt, stream};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use yard_common::id::{AttemptNumber, JobId, NodeId};
-use yard_common::limits::{FINISHED_JOB_RETENTION_MS, OUTPUT_ROWS_MAX};
+use yard_common::limits::OUTPUT_ROWS_MAX;
 use yard_convert::TaskIndices;
 use yard_core::command::Role;
 use yard_core::search::TrialStatus;
@@ -52,25 +52,16 @@ impl Api {
             let default_task_index = job.batch_results_task().unwrap_or(0);
             let task = task_position(job, request.task, default_task_index)?;
             let location =
-                self.locate_attempt(&view, id, job, task, AttemptNumber(request.attempt))?;
+                self.locate_files(&view, id, job, task, AttemptNumber(request.attempt)).await?;
             self.list_attempt_outputs(&view, &location).await
         };
         // A file's name can contain a secret.
         if !view.is_owner_or_has_role(job, Role::Operator) {
             response.undeclared.clear();
         }
-        // Files cannot be downloaded once their job has left the state, so cap each expiry at that
-        // time.
-        let job_expires_wall_ms = job.finished_at.map_or(u64::MAX, |finished_at| {
-            finished_at.wall_ms.saturating_add(FINISHED_JOB_RETENTION_MS)
-        });
         let indices = TaskIndices::for_job(&job.compiled);
         for row in response.outputs.iter_mut().chain(&mut response.undeclared) {
-            row.node_until_wall_ms =
-                row.node_until_wall_ms.map(|until_wall_ms| until_wall_ms.min(job_expires_wall_ms));
-            row.copies_until_wall_ms = row
-                .copies_until_wall_ms
-                .map(|until_wall_ms| until_wall_ms.min(job_expires_wall_ms));
+            row.copies_until_wall_ms.take_if(|until_wall_ms| *until_wall_ms == u64::MAX);
             row.task = indices.to_user_index(row.task);
         }
         Ok(response)
@@ -96,7 +87,10 @@ impl Api {
         let mut response = v1::ListOutputsResponse::default();
         for (node_name, assignment, mut rows, mut copies) in results {
             // Undeclared files have their own rows, so their copies must not be listed as outputs.
-            copies.retain(|copy| rows.undeclared.iter().all(|row| row.name != copy.name));
+            let is_undeclared =
+                |copy: &mut OutputCopy| rows.undeclared.iter().any(|row| row.name == copy.name);
+            let undeclared_copies = copies.extract_if(.., is_undeclared).collect();
+            add_copies(&mut rows.undeclared, &node_name, undeclared_copies);
             add_copies(&mut rows.outputs, &node_name, copies);
             for row in &mut rows.outputs {
                 row.task = assignment.task_index;

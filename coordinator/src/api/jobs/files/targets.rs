@@ -91,7 +91,7 @@ impl View {
         &self,
         place: &v1::FilePlace,
     ) -> Result<(Role, WorkspaceId), Refusal> {
-        if !place.volume.is_empty() {
+        if !place.volume.is_empty() || !place.data.is_empty() {
             let name = if place.workspace.is_empty() { "default" } else { &place.workspace };
             return Ok((Role::User, self.workspace(name)?));
         }
@@ -130,7 +130,7 @@ impl Api {
         let results_task = job.batch_results_task().filter(|_| is_output_of_default_task);
         let task = task_position(job, place.task.or(results_task), place.task_index)?;
         let attempt_location =
-            self.locate_attempt(view, id, job, task, AttemptNumber(place.attempt))?;
+            self.locate_files(view, id, job, task, AttemptNumber(place.attempt)).await?;
         let assignment_location = assignment_on_node(view, &attempt_location, &place.node)?;
         let source_job = JobId(assignment_location.assignment.job_id);
         let file_location = FileLocation::Attempt(source_job, assignment_location.assignment);

@@ -424,6 +424,7 @@ impl NodeLogs {
             | AgentPayload::ImagePulled(_)
             | AgentPayload::ImageRemoved(_)
             | AgentPayload::BackupFiles(_)
+            | AgentPayload::Evacuated(_)
             | AgentPayload::GangPiece(_)
             | AgentPayload::Samples(_)
             | AgentPayload::Probe(_)

@@ -604,7 +604,7 @@ fn submit_response(
         &parsed.spec,
         parsed.has_explicit_workdir,
     ));
-    warnings.extend(vm_paths::ephemeral_path_warnings(state, submission, &parsed.spec));
+    warnings.extend(vm_paths::ephemeral_checkpoint_warning(state, submission, &parsed.spec));
     let has_image = submission.compiled.has_image();
     warnings.extend(super::checkpoint_advice::image_workdir_warning(
         &parsed.spec,
