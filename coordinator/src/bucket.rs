@@ -260,7 +260,7 @@ fn excess(health: &BucketHealth) -> Option<String> {
 async fn measure_usage(
     coordinator: &LocalCoordinator,
     bucket: &Bucket,
-    collection: Collection,
+    collection: &Collection,
 ) -> Result<v1::BucketUsage, BucketError> {
     let backup_bytes: u64 =
         bucket.list_backups().await?.iter().map(|backup| backup.size_bytes).sum();
@@ -299,7 +299,7 @@ async fn collect_garbage(
     if collection.deleted_count > 0 {
         tracing::info!(count = collection.deleted_count, "deleted old objects from the bucket");
     }
-    let usage = measure_usage(coordinator, bucket, collection).await?;
+    let usage = measure_usage(coordinator, bucket, &collection).await?;
     coordinator.bucket_health.usage.send_replace(Some(usage));
     let mut objects_to_recheck: Vec<_> = referenced.into_values().collect();
     objects_to_recheck.retain(|(object, _)| !listing.has_intact(&object.name, object.size_bytes));
@@ -313,6 +313,9 @@ async fn collect_garbage(
         if !bucket.is_intact(&object).await? {
             affected_jobs.insert(job);
         }
+    }
+    if let Some(error) = collection.failure.filter(|_| affected_jobs.is_empty()) {
+        return Err(error.into());
     }
     Ok((!affected_jobs.is_empty()).then(|| {
         let jobs = format_job_list(&affected_jobs);

@@ -16,15 +16,27 @@
 
 use super::{Bucket, BucketError, modified_wall_ms};
 use crate::limits::BUCKET_RESTORE_GRACE_MS;
-use futures_util::{StreamExt, TryStreamExt, stream};
+use futures_util::{StreamExt, stream};
 use object_store::path::Path;
 use object_store::{ObjectMeta, ObjectStoreExt};
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 use yard_common::id::Incarnation;
+use yard_runtime::backoff::Backoff;
+
+/// How many entries are deleted concurrently. The library would send up to 20,000, but a new bucket
+/// at Google permits about 1,000 writes per second.
+const CONCURRENT_DELETIONS_MAX: usize = 500;
+/// How many consecutive tries may delete nothing before a deletion fails.
+const FAILED_TRIES_MAX: u32 = 4;
+/// The shortest and the longest delay before failed deletions are retried.
+const RETRY_DELAY_MS_MIN: u64 = 200;
+const RETRY_DELAY_MS_MAX: u64 = 4_000;
+/// After this many consecutive objects could not be deleted, the cause is taken to be general.
+const FAILED_OBJECTS_MAX: u32 = 8;
 
 /// The result of a garbage collection.
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub struct Collection {
     /// How many objects were deleted.
     pub deleted_count: usize,
@@ -32,6 +44,8 @@ pub struct Collection {
     pub remaining_bytes: u64,
     /// The size of those that remain only because a backup refers to them.
     pub pinned_bytes: u64,
+    /// Why some garbage remains.
+    pub failure: Option<BucketError>,
 }
 
 /// The objects in the bucket at one time.
@@ -138,12 +152,15 @@ impl Bucket {
             names.iter().map(|name| listing.summaries_by_name[*name].size_bytes).sum()
         };
         let unreferenced_bytes = size_of(&garbage);
-        self.delete_unpinned(&mut garbage).await?;
+        self.remove_pinned(&mut garbage).await?;
+        let pinned_bytes = unreferenced_bytes - size_of(&garbage);
+        let failure = self.delete_objects(&mut garbage).await.err();
         let listed_bytes: u64 = listing.summaries_by_name.values().map(|s| s.size_bytes).sum();
         Ok(Collection {
             deleted_count: garbage.len(),
             remaining_bytes: listed_bytes - size_of(&garbage),
-            pinned_bytes: unreferenced_bytes - size_of(&garbage),
+            pinned_bytes,
+            failure,
         })
     }
 
@@ -153,6 +170,11 @@ impl Bucket {
         &self,
         names: &mut BTreeSet<&str>,
     ) -> Result<(), BucketError> {
+        self.remove_pinned(names).await?;
+        self.delete_objects(names).await
+    }
+
+    async fn remove_pinned(&self, names: &mut BTreeSet<&str>) -> Result<(), BucketError> {
         for pin in self.thin_pins().await? {
             if names.is_empty() {
                 break;
@@ -161,13 +183,28 @@ impl Bucket {
                 names.remove(name);
             }
         }
-        let directory = self.path("objects");
-        for name in names.iter() {
-            let mut entries = self.list(&self.object_path(name)).await?;
-            entries.retain(|entry| owning_object(&directory, &entry.location).is_some());
-            self.delete(entries).await?;
-        }
         Ok(())
+    }
+
+    /// Continues after a failure, and returns the first. Leaves only deleted objects in `names`.
+    async fn delete_objects(&self, names: &mut BTreeSet<&str>) -> Result<(), BucketError> {
+        let directory = self.path("objects");
+        let (mut outcome, mut failed_count) = (Ok(()), 0);
+        for name in std::mem::take(names) {
+            let deletion = async {
+                let mut entries = self.list(&self.object_path(name)).await?;
+                entries.retain(|entry| owning_object(&directory, &entry.location).is_some());
+                self.delete(entries).await
+            };
+            let result = deletion.await;
+            failed_count = if result.is_ok() { 0 } else { failed_count + 1 };
+            names.extend(result.is_ok().then_some(name));
+            outcome = outcome.and(result);
+            if failed_count == FAILED_OBJECTS_MAX {
+                break;
+            }
+        }
+        outcome
     }
 
     /// The path of a marker that shows that the cluster was restored after `incarnation` began.
@@ -199,11 +236,36 @@ impl Bucket {
         data.map_err(|error| self.request_error(&error))
     }
 
+    /// Deletes entries. A successful batch request may have failed entries, which the library
+    /// reports without their status and does not retry.
     pub(super) async fn delete(&self, entries: Vec<ObjectMeta>) -> Result<(), BucketError> {
-        let paths: Vec<_> = entries.into_iter().map(|entry| Ok(entry.location)).collect();
-        let deletions = self.client().await?.delete_stream(stream::iter(paths).boxed());
-        let result: object_store::Result<Vec<Path>> = deletions.try_collect().await;
-        result.map(drop).map_err(|error| self.request_error(&error))
+        let client = self.client().await?;
+        let mut remaining: BTreeSet<Path> = entries.into_iter().map(|it| it.location).collect();
+        let mut backoff = Backoff::new(RETRY_DELAY_MS_MIN, RETRY_DELAY_MS_MAX);
+        let mut failed_tries = 0;
+        while !remaining.is_empty() {
+            let previous_count = remaining.len();
+            let batch: Vec<_> = remaining.iter().take(CONCURRENT_DELETIONS_MAX).cloned().collect();
+            let mut results = client.delete_stream(stream::iter(batch).map(Ok).boxed());
+            let mut failure = None;
+            while let Some(result) = results.next().await {
+                match result {
+                    Ok(path) => drop(remaining.remove(&path)),
+                    Err(object_store::Error::NotFound { ref path, .. })
+                        if remaining.remove(&Path::from(path.as_str())) => {}
+                    Err(error) => failure = Some(self.request_error(&error)),
+                }
+            }
+            let has_progress = remaining.len() < previous_count;
+            failed_tries = if has_progress { 0 } else { failed_tries + 1 };
+            if failed_tries == FAILED_TRIES_MAX {
+                return Err(failure.unwrap_or_else(|| self.unusable("no deletion is confirmed")));
+            }
+            if failure.is_some() {
+                tokio::time::sleep(backoff.next_delay(rand::random())).await;
+            }
+        }
+        Ok(())
     }
 }
 

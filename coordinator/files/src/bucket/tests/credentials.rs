@@ -5,7 +5,7 @@ use super::parse;
 use crate::bucket::expiring::Expiring;
 use crate::bucket::sas::{KeySource, SasSigner, SigningKey};
 use crate::bucket::transport::Transport;
-use crate::bucket::{AccessCheck, Bucket, BucketError, credentials_response};
+use crate::bucket::{AccessCheck, Bucket, BucketError, credentials_response, object_name};
 use crate::env::SystemEnv;
 use futures_util::future::{join, try_join_all};
 use http::Method;
@@ -14,7 +14,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::io::AsyncWriteExt;
 use tokio::time::{self, Instant};
-use yard_common::id::{ClusterId, MemberId};
+use yard_common::id::{ClusterId, Incarnation, JobId, MemberId, WorkspaceId};
 
 const SCHEMES: [&str; 3] = ["s3", "az", "gs"];
 
@@ -271,4 +271,25 @@ fn incomplete_unused_and_unsafe_settings_are_refused() {
         let error = parse(&text).unwrap_err();
         assert!(error.problems().len() == 1 && error.to_string().contains(expected), "{error}");
     }
+}
+
+#[yard_test::needs("ca-certificates")]
+#[tokio::test]
+async fn a_throttled_deletion_is_retried_and_a_failed_one_does_not_end_the_collection() {
+    let cloud = FakeCloud::start();
+    let bucket = open(&with_identity("s3", &cloud));
+    let key = |job, chunk_index| {
+        let name = object_name(Incarnation(1), WorkspaceId(1), JobId(job), &[3; 32]);
+        bucket.chunk_path(&name, chunk_index).to_string()
+    };
+    for key in (1..=3).flat_map(|job| [key(job, 0), key(job, 1)]) {
+        cloud.state().objects.insert(format!("/b/{key}"), "x".into());
+    }
+    cloud.state().failing_deletions = [(key(1, 0), usize::MAX), (key(2, 0), 2)].into();
+    let listing = bucket.list_objects().await.unwrap();
+    let collection = bucket.delete_garbage(&listing, Incarnation(1), |_| false).await.unwrap();
+    assert_eq!((collection.deleted_count, collection.pinned_bytes), (2, 0));
+    assert!(collection.failure.unwrap().to_string().contains("Reduce your request rate"));
+    let remaining = bucket.list(&bucket.path("objects")).await.unwrap();
+    assert_eq!(Vec::from_iter(remaining.iter().map(|it| it.location.to_string())), [key(1, 0)]);
 }

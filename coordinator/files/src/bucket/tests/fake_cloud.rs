@@ -38,7 +38,9 @@ pub(super) struct State {
     pub(super) targets: Vec<String>,
     /// The expiry of each credential. A name begins with `vm`, `bucket` or `key`.
     credentials: BTreeMap<String, Instant>,
-    objects: BTreeMap<String, String>,
+    pub(super) objects: BTreeMap<String, String>,
+    /// How many more times the deletion of a key fails within a successful batch request to S3.
+    pub(super) failing_deletions: BTreeMap<String, usize>,
 }
 
 struct Request {
@@ -237,7 +239,36 @@ impl State {
             self.objects.insert(path.into(), request.body.clone());
             return Ok(String::new());
         }
+        if let Some(prefix) = request.query("prefix") {
+            let keys = self.objects.keys().filter_map(|path| path.strip_prefix("/b/"));
+            let entries = keys.filter(|key| key.starts_with(&prefix)).map(|key| {
+                format!(
+                    "<Contents><Key>{key}</Key><Size>1</Size>\
+                     <LastModified>2020-01-01T00:00:00Z</LastModified></Contents>"
+                )
+            });
+            return Ok(format!(
+                "<ListBucketResult>{}</ListBucketResult>",
+                String::from_iter(entries)
+            ));
+        }
+        if request.query("delete").is_some() {
+            let keys = request.body.split("<Key>").filter_map(|rest| rest.split_once("</Key>"));
+            let results: String = keys.map(|(key, _)| self.delete(key)).collect();
+            return Ok(format!("<DeleteResult>{results}</DeleteResult>"));
+        }
         self.objects.get(path).cloned().ok_or(404)
+    }
+
+    /// Returns the key's entry in the response to a batch request.
+    fn delete(&mut self, key: &str) -> String {
+        if let Some(count @ 1..) = self.failing_deletions.get_mut(key) {
+            *count -= 1;
+            let cause = "<Code>SlowDown</Code><Message>Reduce your request rate.</Message>";
+            return format!("<Error><Key>{key}</Key>{cause}</Error>");
+        }
+        self.objects.remove(&format!("/b/{key}"));
+        format!("<Deleted><Key>{key}</Key></Deleted>")
     }
 }
 
