@@ -8,7 +8,7 @@ use crate::world::{Cluster, await_true, create_private_dir};
 
 #[test]
 #[ignore = "slow: creates and deletes three machines"]
-fn results_outlive_the_vms_unless_the_job_writes_them_to_a_vm_disk() {
+fn results_outlive_the_vms_and_cannot_be_written_to_a_vm_disk() {
     let cluster = Cluster::start(1);
     create_private_dir(&cluster.home.path("vms"));
     add_script_provider(&cluster, &repository_root().join("examples/provider/provider.py"));
@@ -16,26 +16,23 @@ fn results_outlive_the_vms_unless_the_job_writes_them_to_a_vm_disk() {
     let create_pool = "pool create p --provider cloud --shape small --lease 1m --max 2 --idle 1s";
     cluster.yard(&create_pool.split(' ').collect::<Vec<_>>()).run_ok();
     // Each worker runs the Python code `hook` before it replies to a batch.
-    let run_until_pool_is_empty = |batch_fields: &str, hook: &str| {
+    let submit = |batch_fields: &str, hook: &str| {
         let fields =
             format!("pool: p\nexclusive: true\nbatch: {{items: in.jsonl, {batch_fields}}}");
-        let job = submit_doubling_job(&cluster, &fields, hook);
-        cluster.yard(&["wait", &job]).run_ok();
-        await_true("the pool is empty", || machines(&cluster, "p").is_empty());
-        job
+        submit_doubling_job(&cluster, &fields, hook)
     };
-    let submission_warnings = || cluster.yard(&["submit", "job.yaml", "--dry-run"]).run().stderr;
 
-    let job = run_until_pool_is_empty("workers: 2, size: 10", USE_BOTH_WORKERS);
+    let job = submit("workers: 2, size: 10", USE_BOTH_WORKERS);
+    cluster.yard(&["wait", &job]).run_ok();
+    await_true("the pool is empty", || machines(&cluster, "p").is_empty());
     assert_results(&cluster, &job, &[]);
     let results_line = format!("results: yard files cat {job}:results/results.jsonl");
     cluster.yard(&["show", &job]).run_ok().assert_stdout_has(&[&results_line]);
-    assert!(!submission_warnings().contains("batch.output"));
 
     let no_hook = "";
-    let job = run_until_pool_is_empty("output: scores", no_hook);
-    let details = cluster.yard(&["show", &job]).run_ok();
-    details.assert_stdout_has(&["results: deleted with the job's VMs"]);
-    assert!(!details.stdout.contains("results.jsonl"), "{details}");
-    assert!(submission_warnings().contains("omit batch.output"));
+    let job = submit("output: scores", no_hook);
+    assert_ne!(cluster.yard(&["wait", &job]).run().exit_code, 0);
+    let logs = cluster.yard(&["logs", &job, "--prepare"]).run_ok();
+    assert!(logs.to_string().contains("/scores is on the disk of a VM"), "{logs}");
+    await_true("the pool is empty", || machines(&cluster, "p").is_empty());
 }

@@ -142,13 +142,9 @@ fn submit_warns_about_paths_that_a_vm_lacks_or_loses() {
     assert!(!suggests_code_upload(&["--workdir", "/home/ann"]));
 
     for (pool, field, is_deleted_with_vm) in [
-        ("vms", "outputs={m: {path: /data/m}}", true),
-        ("vms", "outputs={m: {under: /data}}", true),
-        ("vms", "logs.dir=/data/logs", true),
         ("vms", "checkpoint.dir=/data/saved", true),
-        ("vms", "outputs={m: {path: m}}", false),
-        ("vms", "outputs={m: {path: /home/ann/m}}", false),
-        ("same-host", "outputs={m: {path: /data/m}}", false),
+        ("vms", "checkpoint.dir=/home/ann/saved", false),
+        ("same-host", "checkpoint.dir=/data/saved", false),
     ] {
         let submit_args = ["submit", "--dry-run", "--pool", pool, "--set", field, "--", "true"];
         let result = cluster.yard(&submit_args).run_ok();

@@ -169,6 +169,32 @@ fn each_job_on_a_pool_vm_gets_only_its_owners_token_as_root() {
 }
 
 #[test]
+fn a_vm_refuses_a_job_that_would_save_results_on_its_disk() {
+    let cloud = FakeCloud::start(&[], &["--lease", "1m"]);
+    let cluster = &cloud.cluster;
+    let results = cloud.path("results");
+    let path = results.display();
+    for (field, value) in [
+        ("outputs.m", format!("{{path: {path}}}")),
+        ("outputs.m", format!("{{under: {path}}}")),
+        ("logs.dir", path.to_string()),
+    ] {
+        let job = cloud.submit(&["--set", &format!("{field}={value}")], "true");
+        assert_ne!(cluster.wait(job), 0, "{field}");
+        let why = cluster.yard(&["why", &job.to_string()]).run_ok();
+        why.assert_stdout_has(&[&format!("{field}: {path}"), "is on the disk of a VM"]);
+        assert!(!results.exists());
+    }
+    // Like a share that the VM's image mounts, `/proc` is on no disk of the VM.
+    let job = cloud.submit(&["--set", "outputs.m={path: /proc/sys/kernel/random}"], "true");
+    assert_eq!(cluster.wait(job), 0);
+    cluster.yard(&["pool", "set", "p", "--needs", "/dev/shm"]).run_ok();
+    let declared = tempfile::tempdir_in("/dev/shm").expect("a directory can be created");
+    let field = format!("logs.dir={}", declared.path().display());
+    assert_eq!(cluster.wait(cloud.submit(&["--set", &field], "true")), 0);
+}
+
+#[test]
 fn idle_vm_without_coordinators_powers_off_unless_it_has_the_only_copy_of_data() {
     let agent_settings = "power_off_command = ['touch', 'HERE/off']\npower_off_after_ms = 1000\n";
     let cloud = FakeCloud::start(&[("extra", agent_settings)], &["--min", "1", "--lease", "3s"]);

@@ -1,19 +1,15 @@
-//! Warns about a job's paths that will not exist on the VMs of a managed pool, or whose files are
-//! deleted with those VMs.
+//! Warns about a job's paths that will not exist on the VMs of a managed pool, or whose
+//! checkpoints are deleted with those VMs. A VM itself refuses other results on its own disk, since
+//! only it knows which shares its image mounts.
 
 use std::path::Path;
 use yard_common::id::{PoolId, QueueId};
 use yard_common::spec::JobSpec;
 use yard_common::spec::policy::CheckpointMode;
-use yard_common::spec::storage::Output;
 use yard_core::command::JobSubmission;
 use yard_core::job::CompiledJob;
-use yard_core::provision::ManagedPool;
 use yard_core::state::{Pool, State};
 use yard_proto::v1::Warning;
-
-/// The provider driver whose machines are processes on one host, and share its file system.
-const LOCAL_DRIVER: &str = "local";
 
 /// A warning if VMs will lack the working directory. If the user chose the directory
 /// (`is_workdir_explicit`), the VM image or the pool's setup is assumed to provide it, except below
@@ -45,51 +41,8 @@ pub(super) fn missing_workdir_warning(
     Some(Warning { field: "workdir".into(), message, fix: fix.into() })
 }
 
-/// A warning for each absolute path at which the job saves results on a VM's own disk.
-pub(super) fn ephemeral_path_warnings(
-    state: &State,
-    submission: &JobSubmission,
-    spec: &JobSpec,
-) -> Vec<Warning> {
-    let output_paths = spec.outputs.0.iter().filter_map(|(name, output)| match output {
-        Output::Path(path) | Output::Under { under: path, .. } => {
-            Some((format!("outputs.{name}"), path.as_str()))
-        }
-        Output::Default | Output::Workdir(_) => None,
-    });
-    let log_paths = spec.logs.dir.iter().map(|dir| ("logs.dir".to_string(), dir.as_str()));
-    let batch_outputs = spec.batch.iter().filter(|batch| !batch.is_managed());
-    let batch_outputs = batch_outputs.map(|batch| ("batch.output".into(), batch.output.as_str()));
-    let warning_for_path = |(field, path): (String, &str)| {
-        if !path.starts_with('/') || spec.mounts.iter().any(|mount| mount.covers(path)) {
-            return None;
-        }
-        let pool =
-            &pool_with_path_on_vm_disk(state, submission.queue, &submission.compiled, path)?.name;
-        let message = format!(
-            "{path} is not on a volume, so files written there are deleted with the VMs of pool \
-             {pool}"
-        );
-        let preferred_fix = match field.as_str() {
-            "batch.output" => "omit batch.output, so that the cluster stores the results; or ",
-            _ => "",
-        };
-        let fix = format!(
-            "{preferred_fix}mount a volume there; if the VMs mount shared storage themselves, \
-             an operator can declare it: yard pool set {pool} --needs PATH"
-        );
-        Some(Warning { field, message, fix })
-    };
-    output_paths
-        .chain(log_paths)
-        .chain(batch_outputs)
-        .filter_map(warning_for_path)
-        .chain(ephemeral_checkpoint_warning(state, submission, spec))
-        .collect()
-}
-
 /// The warning for a `checkpoint.dir` on a VM's own disk.
-fn ephemeral_checkpoint_warning(
+pub(super) fn ephemeral_checkpoint_warning(
     state: &State,
     submission: &JobSubmission,
     spec: &JobSpec,
@@ -142,25 +95,7 @@ pub(crate) fn pool_with_path_on_vm_disk<'a>(
 /// Whether `path` is on each VM's own disk in a pool: the pool has real VMs, and `path` is neither
 /// on one of its volumes nor below one of its required mounts.
 pub(crate) fn is_on_vm_disk(state: &State, pool_id: PoolId, path: &str) -> bool {
-    let Some((pool, managed_pool)) =
-        state.pools.get(pool_id).zip(state.managed_pools.get(&pool_id))
-    else {
-        return false;
-    };
-    let volumes = pool.settings.volumes.iter().flatten().map(|mount| &mount.path);
-    let mut shared_paths = volumes.chain(pool.settings.required_mounts.iter().flatten());
-    !uses_local_driver(state, managed_pool)
-        && !shared_paths.any(|directory| Path::new(path).starts_with(&**directory))
-}
-
-/// Whether a pool uses the local driver. While its provider has no active instance, the driver is
-/// guessed from the service's name.
-fn uses_local_driver(state: &State, pool: &ManagedPool) -> bool {
-    let provider = pool.settings.provider;
-    match state.services.get(&provider).and_then(|service| service.active_instance.as_ref()) {
-        Some(instance) => *instance.driver_or_issuer == *LOCAL_DRIVER,
-        None => {
-            state.principals.get(provider).is_some_and(|service| *service.name == *LOCAL_DRIVER)
-        }
-    }
+    yard_convert::vm_disk::shared_paths(state, pool_id).is_some_and(|shared_paths| {
+        !shared_paths.iter().any(|directory| Path::new(path).starts_with(&**directory))
+    })
 }
