@@ -72,8 +72,8 @@ pub const JOB_VARIABLES: &[VariableGroup] = &[
             ),
             (
                 "TMPDIR",
-                "The attempt's private `/tmp` if it has one, or else `tmp` in the scratch \
-                 directory.",
+                "A directory whose files are deleted with the attempt: `/tmp/.tmp` if `/tmp` is \
+                 private, or else `tmp` in the scratch directory.",
             ),
             (
                 "PYTHONPATH",

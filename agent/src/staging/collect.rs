@@ -1,14 +1,13 @@
-//! The stage that collects outputs and undeclared files (new files that belong to no output) from
-//! the working directory. It flushes and seals them, records how long the node keeps them, and
-//! queues the outputs for copying.
+//! The stage that collects outputs and undeclared files (new files that belong to no output). It
+//! flushes and seals them, records how long the node keeps them, and queues the outputs for
+//! copying.
 
 use super::{Stage, StageFuture, StagedAssignment};
 use crate::limits::{
-    FINISHED_JOB_RETENTION_MS, OUTPUT_NOTE_BYTES_MAX, UNDECLARED_OUTPUT_RETENTION_MS,
+    FINISHED_JOB_RETENTION_MS, OUTPUT_NOTE_BYTES_MAX,
 };
 use crate::output_verifier::{INTERRUPTED_OUTPUT_NOTE, LockedOutputs};
 use crate::uncopied_outputs::AttemptKey;
-use std::os::unix::fs::{PermissionsExt, lchown};
 use std::path::Path;
 use std::{fs, io};
 use tokio::process::Command;
@@ -21,7 +20,8 @@ use yard_agent_base::subprogram::Subprogram;
 use yard_agent_base::task_files::create_directories;
 use yard_agent_data::outputs::{
     COLLECTION_PLAN_FILE, CollectionPlan, CollectionWarnings, OutputSource, cluster_stored_outputs,
-    has_files_to_collect, needs_collection,
+    has_files_to_collect, needs_collection, reclaim_outputs_directory,
+    set_aside_files_beside_outputs,
 };
 use yard_agent_sys::wall_ms;
 use yard_core::launch::{LaunchSpec, OutputSpec};
@@ -36,6 +36,10 @@ impl Stage for CollectStage {
 
     fn applies_to(&self, launch: &LaunchSpec) -> bool {
         needs_collection(launch)
+    }
+
+    fn saves_undeclared_files(&self) -> bool {
+        true
     }
 
     fn must_finish_save(&self) -> bool {
@@ -63,42 +67,7 @@ impl Stage for CollectStage {
 async fn collect_outputs(staged: &StagedAssignment) -> Vec<String> {
     let Some(attempt) = AttemptKey::for_assignment(staged) else { return Vec::new() };
     let mut record = new_record(staged);
-    let shim_dir = staged.shim_dir.clone();
-    let collection_plan = spawn_blocking(move || {
-        CollectionPlan::read(&shim_dir)
-            .filter(|collection_plan| has_files_to_collect(collection_plan, &shim_dir))
-    })
-    .await;
-    if let Ok(Some(mut collection_plan)) = collection_plan {
-        // The plan names the first task of a chain, but the files belong to the last task that
-        // started.
-        let destination = staged.context.paths.outputs(attempt.job, attempt.task, attempt.attempt);
-        collection_plan.destination = destination.to_string_lossy().into_owned();
-        let undeclared_dir =
-            Path::new(&collection_plan.destination).join(&collection_plan.undeclared_output_name);
-        let collector_result = run_collector(staged, &collection_plan, &undeclared_dir).await;
-        let mut warnings =
-            collector_result.unwrap_or_else(|error| warnings_for_failure(&collection_plan, &error));
-        add_shared_path_warnings(staged, &collection_plan, &mut warnings);
-        // The record stores the collector's warnings as collection errors.
-        let mut take_warning =
-            |name: &str| truncate_for_record(&warnings.remove(name).unwrap_or_default());
-        for output in &mut record.outputs {
-            output.collection_error = take_warning(&output.name);
-        }
-        let undeclared_warning = take_warning(&collection_plan.undeclared_output_name);
-        if has_no_files(&undeclared_dir) && undeclared_warning.is_empty() {
-            let _ = fs::remove_dir(&undeclared_dir);
-        } else {
-            let expires_at_wall_ms =
-                record.kept_until_wall_ms.min(wall_ms() + UNDECLARED_OUTPUT_RETENTION_MS);
-            record.undeclared_files = Some(UndeclaredFiles {
-                name: collection_plan.undeclared_output_name,
-                collection_error: undeclared_warning,
-                expires_at_wall_ms,
-            });
-        }
-    }
+    collect_files(staged, attempt, &mut record).await;
     let plan_path = staged.shim_dir.join(COLLECTION_PLAN_FILE);
     if record.outputs.is_empty() && record.undeclared_files.is_none() {
         let _ = fs::remove_file(plan_path);
@@ -126,6 +95,58 @@ async fn collect_outputs(staged: &StagedAssignment) -> Vec<String> {
     }
 }
 
+/// Moves the files that the collection plan covers, and adds the results to `record`.
+async fn collect_files(staged: &StagedAssignment, attempt: AttemptKey, record: &mut OutputRecord) {
+    // The plan names the first task of a chain, but the files belong to the last task that started.
+    let destination = staged.context.paths.outputs(attempt.job, attempt.task, attempt.attempt);
+    // This precedes the first `await`, so that it happens even if the save has timed out.
+    let reclaim_result = reclaim_outputs_directory(&destination);
+    if !staged.shim_dir.join(COLLECTION_PLAN_FILE).exists() {
+        return;
+    }
+    let shim_dir = staged.shim_dir.clone();
+    let output_names: Vec<_> = record.outputs.iter().map(|output| output.name.clone()).collect();
+    let scan = spawn_blocking(move || {
+        let mut plan = CollectionPlan::read(&shim_dir)?;
+        plan.destination = destination.to_string_lossy().into_owned();
+        let set_aside = |()| set_aside_files_beside_outputs(&plan, &output_names);
+        let error =
+            if output_names.is_empty() { None } else { reclaim_result.and_then(set_aside).err() };
+        Some((has_files_to_collect(&plan, &shim_dir), error, plan))
+    });
+    let Ok(Some((needs_collector, set_aside_error, collection_plan))) = scan.await else { return };
+    let undeclared_dir =
+        Path::new(&collection_plan.destination).join(&collection_plan.undeclared_output_name);
+    let mut warnings = CollectionWarnings::new();
+    if needs_collector {
+        let result = run_collector(staged, &collection_plan, &undeclared_dir).await;
+        warnings = result.unwrap_or_else(|error| warnings_for_failure(&collection_plan, &error));
+    }
+    warnings.extend(set_aside_error.map(|error| {
+        let warning = format!("cannot collect the files next to an output: {error}");
+        (collection_plan.undeclared_output_name.clone(), warning)
+    }));
+    add_shared_path_warnings(staged, &collection_plan, &mut warnings);
+    // The record stores the collector's warnings as collection errors.
+    let mut take_warning =
+        |name: &str| truncate_for_record(&warnings.remove(name).unwrap_or_default());
+    for output in &mut record.outputs {
+        output.collection_error = take_warning(&output.name);
+    }
+    let undeclared_warning = take_warning(&collection_plan.undeclared_output_name);
+    if has_no_files(&undeclared_dir) && undeclared_warning.is_empty() {
+        // Otherwise the collector of another assignment of this attempt may be using it.
+        let _ = needs_collector.then(|| fs::remove_dir(&undeclared_dir));
+    } else {
+        let expires_at_wall_ms = record.kept_until_wall_ms;
+        record.undeclared_files = Some(UndeclaredFiles {
+            name: collection_plan.undeclared_output_name,
+            collection_error: undeclared_warning,
+            expires_at_wall_ms,
+        });
+    }
+}
+
 /// Seals the outputs, stores their record, and queues them for copying.
 pub(super) fn store_record(
     paths: &Paths,
@@ -148,9 +169,9 @@ pub(super) fn store_record(
             Err(error) => tracing::warn!(job = %attempt.job, name, %error, "cannot seal an output"),
         }
     }
-    let has_outputs = !record.outputs.is_empty();
+    let needs_copies = record.needs_copies();
     OutputRecord::update(&directory, |_| record)?;
-    if has_outputs { attempt.enqueue(paths) } else { Ok(()) }
+    if needs_copies { attempt.enqueue(paths) } else { Ok(()) }
 }
 
 /// Adds a warning for each output that all tasks of the job write to the same directory of the
@@ -178,18 +199,14 @@ fn add_shared_path_warnings(
 /// The same warning for each output and for the undeclared files, after the collector has failed.
 fn warnings_for_failure(collection_plan: &CollectionPlan, error: &io::Error) -> CollectionWarnings {
     let output_names = collection_plan.outputs.iter().map(|output| &output.name);
-    let undeclared_name = collection_plan
-        .undeclared_files_root
-        .as_ref()
-        .map(|_| &collection_plan.undeclared_output_name);
-    let names = output_names.chain(undeclared_name);
+    let names = output_names.chain([&collection_plan.undeclared_output_name]);
     names.map(|name| (name.clone(), format!("cannot collect the files: {error}"))).collect()
 }
 
 /// A new record for an attempt that has just finished, without collection errors or copies.
 pub(super) fn new_record(staged: &StagedAssignment) -> OutputRecord {
     let to_output =
-        |spec: &OutputSpec| DeclaredOutput { name: spec.id.to_string(), ..Default::default() };
+        |spec: &OutputSpec| DeclaredOutput { name: spec.id.to_string(), expires_at_wall_ms: spec.keep_ms.map(|keep_ms| wall_ms().saturating_add(keep_ms)), ..Default::default() };
     OutputRecord {
         kept_until_wall_ms: wall_ms()
             .saturating_add(staged.launch.logs.retention_ms.min(FINISHED_JOB_RETENTION_MS)),
@@ -232,11 +249,10 @@ async fn run_collector(
     // Create `undeclared_dir` here, since the job's user cannot create entries in the destination.
     // If that fails, declared outputs are still collected, and the collector reports the files that
     // it could not keep.
-    let create_result = create_directories(undeclared_dir, 0o700);
-    let _ = fs::set_permissions(&collection_plan.destination, fs::Permissions::from_mode(0o711));
-    if let (Ok(()), Some((uid, gid, _))) = (create_result, &collection_plan.identity) {
-        lchown(undeclared_dir, Some(*uid), Some(*gid))?;
-    }
+    let destination = Path::new(&collection_plan.destination);
+    let _ = create_directories(destination, 0o711);
+    let _ = reclaim_outputs_directory(destination)
+        .and_then(|()| collection_plan.create_user_directory(undeclared_dir));
     let request = Subprogram::CollectOutputs {
         shim_dir: staged.shim_dir.clone(),
         destination: collection_plan.destination.clone(),

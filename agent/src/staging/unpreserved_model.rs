@@ -66,6 +66,7 @@ fn request_for(staged: &StagedAssignment) -> Option<Request> {
         BaseDirectory::WritableLayer => {
             staged.shim_dir.join(WRITABLE_LAYER_DIR).join("upper").join(path)
         }
+        BaseDirectory::Inputs | BaseDirectory::StepLayer(_) => return None,
     };
     // The code's files may have the same time as the plan, which is written right after them.
     let started_wall_ms = started_at.duration_since(UNIX_EPOCH).ok()?.as_millis() as u64 + 1;

@@ -140,7 +140,7 @@ async fn temporary_files_are_private_to_each_attempt_when_the_agent_runs_as_root
     let file_name = format!("yard-private-{}", std::process::id());
     let yaml = format!(
         "command: 'set +e; cd /; ls -d /proc/1; ls -A /tmp /dev/shm | grep -c {file_name}; \
-         touch /tmp/{file_name} /dev/shm/{file_name} /var/tmp/{file_name} && ls $TMPDIR; \
+         touch /tmp/{file_name} /dev/shm/{file_name} /var/tmp/{file_name} && ls /tmp; \
          echo $TMPDIR; stat -c %a /tmp /dev/shm'"
     );
     for allocation in [1, 2] {
@@ -149,7 +149,7 @@ async fn temporary_files_are_private_to_each_attempt_when_the_agent_runs_as_root
         node.start_assignment(allocation, details).await;
         node.wait_until(|reports| reports.is_reaped(assignment_id(allocation))).await;
         let stdout = node.read_log(FIRST_TASK, WriterId::Rank(0), StreamKind::Stdout);
-        let expected = format!("0\n{file_name}\n/tmp\n1777\n1777\n");
+        let expected = format!("0\n{file_name}\n/tmp/.tmp\n1777\n1777\n");
         // Both allocations run the same task, so they append to the same log.
         assert_eq!(stdout, expected.repeat(allocation as usize));
         for directory in ["/tmp", "/var/tmp", "/dev/shm"] {

@@ -414,16 +414,19 @@ async fn list_outputs(
     if job.attempt == 0 {
         return Ok(response);
     }
-    if job.is_array && (has_outputs || has_temporary_workdir) {
-        return Ok(cluster.client.outputs(undeclared_and_warnings_request).await?);
+    if job.is_array {
+        response = cluster.client.outputs(undeclared_and_warnings_request).await?;
+    } else {
+        if has_outputs || has_ended(job) {
+            response = cluster.client.outputs(full_request).await?;
+        }
+        if job.attempt > 1 {
+            response.undeclared =
+                cluster.client.outputs(undeclared_and_warnings_request).await?.undeclared;
+        }
     }
-    if has_outputs || (has_temporary_workdir && has_ended(job)) {
-        response = cluster.client.outputs(full_request).await?;
-    }
-    if has_temporary_workdir && job.attempt > 1 {
-        response.undeclared =
-            cluster.client.outputs(undeclared_and_warnings_request).await?.undeclared;
-    }
+    // Other jobs rarely leave files, so a node that cannot be asked is not worth a note.
+    response.outputs.retain(|row| has_outputs || has_temporary_workdir || !row.name.is_empty());
     Ok(response)
 }
 

@@ -2,30 +2,29 @@
 //! the job's user. `DESTINATION` replaces the plan's destination.
 //!
 //! The program first opens the *base directories*, which are deleted with the assignment: its
-//! scratch directory and its image's writable layer. It then drops its privileges, collects the
-//! files, and prints [`CollectionWarnings`] as JSON. The destination directories exist already and
-//! belong to the user.
+//! scratch directory, its image's writable layer and its inputs. It then drops its privileges,
+//! collects the files, and prints [`CollectionWarnings`] as JSON. The destination directories exist
+//! already and belong to the user.
 //!
 //! Outputs in a base directory are normally moved, and those in the user's own directories are
 //! copied. *Undeclared files* are new files that belong to none of the job's declared outputs.
 
 use super::new_files::Baseline;
 use super::plan::{BaseDirectory, CollectionPlan, OutputSource, PathInBase, PathOutput};
-use super::transfer::{TransferMode, retarget_links_and_list_external, transfer};
+use super::transfer::{NewDirectories, TransferMode, retarget_links_and_list_external, transfer};
 use super::undeclared::{ScannedDirectory, scanned_directories};
 use nix::fcntl::{OFlag, open};
 use nix::sys::stat::Mode;
 use nix::unistd::fchdir;
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
-use std::ffi::OsStr;
 use std::ops::ControlFlow;
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::{fs, io};
 use yard_agent_base::output_size::has_no_files;
-use yard_agent_base::tree::WalkRoot;
+use yard_agent_base::tree::{TreeEntry, WalkRoot};
 use yard_agent_sys::{UnixIdentity, become_user};
 
 /// Warnings for the user, by output name.
@@ -33,21 +32,16 @@ pub type CollectionWarnings = BTreeMap<String, String>;
 
 /// Whether there is anything to collect. Most jobs leave no files, and need no collector process.
 pub fn has_files_to_collect(plan: &CollectionPlan, shim_dir: &Path) -> bool {
-    let has_new_files = |undeclared_files_root: &PathInBase| -> io::Result<bool> {
-        let base = plan.open_base(shim_dir, undeclared_files_root.base)?;
-        let baseline = Baseline::open(shim_dir)?;
+    let has_new_files = |baseline: Baseline| {
         let stop_at_first = &mut |_: &Path| ControlFlow::Break(());
-        Ok(scanned_directories(undeclared_files_root).iter().any(|scanned| {
-            let directory = base.try_clone().and_then(|base| scanned.location.open_below(base));
-            directory.is_ok_and(|directory| {
+        scanned_directories(plan).iter().any(|scanned| {
+            let base = plan.open_base(shim_dir, scanned.location.base);
+            base.and_then(|base| scanned.location.open_below(base)).is_ok_and(|directory| {
                 scanned.for_each_new_file(directory, &baseline, stop_at_first).is_break()
             })
-        }))
+        })
     };
-    let has_undeclared_files =
-        |undeclared_files_root| has_new_files(undeclared_files_root).unwrap_or(false);
-    !plan.outputs.is_empty()
-        || plan.undeclared_files_root.as_ref().is_some_and(has_undeclared_files)
+    !plan.outputs.is_empty() || Baseline::open(shim_dir).is_ok_and(has_new_files)
 }
 
 /// Runs `yard collect-outputs`.
@@ -69,10 +63,8 @@ struct Collector {
     plan: CollectionPlan,
     /// Distinguishes the files that the job wrote from those that existed before it started.
     baseline: Baseline,
-    /// `None` if it could not be opened.
-    scratch_directory: Option<OwnedFd>,
-    /// `None` if it could not be opened.
-    writable_layer: Option<OwnedFd>,
+    /// The base directories that could be opened.
+    bases: Vec<(BaseDirectory, OwnedFd)>,
 }
 
 /// An output's path with all symlinks resolved.
@@ -98,18 +90,15 @@ impl Collector {
         let mut plan = CollectionPlan::read(shim_dir)
             .ok_or_else(|| io::Error::other("cannot read the output collection plan"))?;
         plan.destination = destination;
-        let scratch_directory = plan.open_base(shim_dir, BaseDirectory::Scratch);
-        let writable_layer = plan.open_base(shim_dir, BaseDirectory::WritableLayer);
+        let other_bases = plan.other_directories.iter().map(|other| other.location.base);
+        let bases = other_bases.chain([BaseDirectory::Scratch, BaseDirectory::WritableLayer]);
+        let open_base = |base| Some((base, plan.open_base(shim_dir, base).ok()?));
+        let bases = bases.filter_map(open_base).collect();
         let baseline = Baseline::open(shim_dir)?;
         if let Some((uid, gid, groups)) = plan.identity.clone() {
             become_user(&UnixIdentity { uid, gid, groups })?;
         }
-        Ok(Collector {
-            plan,
-            baseline,
-            scratch_directory: scratch_directory.ok(),
-            writable_layer: writable_layer.ok(),
-        })
+        Ok(Collector { plan, baseline, bases })
     }
 
     fn collect(&self) -> CollectionWarnings {
@@ -140,9 +129,7 @@ impl Collector {
             .outputs
             .iter()
             .for_each(|output| self.remove_output_symlink(output, &resolved_paths));
-        if let Some(undeclared_files_root) = &self.plan.undeclared_files_root
-            && let Err(cause) = self.collect_undeclared_files(undeclared_files_root)
-        {
+        if let Err(cause) = self.collect_undeclared_files() {
             let warning = format!("cannot collect some files: {cause}");
             warnings.insert(self.plan.undeclared_output_name.clone(), warning);
         }
@@ -152,11 +139,8 @@ impl Collector {
     /// Makes a base directory the working directory, and returns its descriptor. Uses that
     /// descriptor for the change, since the user may have no access to the directory's path.
     fn change_directory(&self, base: BaseDirectory) -> io::Result<&OwnedFd> {
-        let directory = match base {
-            BaseDirectory::Scratch => self.scratch_directory.as_ref(),
-            BaseDirectory::WritableLayer => self.writable_layer.as_ref(),
-        };
-        let directory = directory.ok_or(io::ErrorKind::NotFound)?;
+        let directory = self.bases.iter().find(|(opened_base, _)| *opened_base == base);
+        let (_, directory) = directory.ok_or(io::ErrorKind::NotFound)?;
         fchdir(directory)?;
         Ok(directory)
     }
@@ -275,7 +259,7 @@ impl Collector {
             return Ok(self.baseline.is_new(root.entry(), path_in_baseline));
         }
         let stop_at_first = &mut |_: &Path| ControlFlow::Break(());
-        let skip_nothing = |_: &OsStr| false;
+        let skip_nothing = |_: TreeEntry<'_>, _: &Path| false;
         let directory = root.entry().open_directory()?;
         Ok(self
             .baseline
@@ -284,9 +268,9 @@ impl Collector {
     }
 
     /// Moves the remaining new files to the output for undeclared files. Returns the first error.
-    fn collect_undeclared_files(&self, undeclared_files_root: &PathInBase) -> Result<(), String> {
+    fn collect_undeclared_files(&self) -> Result<(), String> {
         let mut outcome = Ok(());
-        for scanned in scanned_directories(undeclared_files_root) {
+        for scanned in scanned_directories(&self.plan) {
             outcome = outcome.and(self.move_new_files(&scanned));
         }
         outcome
@@ -303,21 +287,23 @@ impl Collector {
         fchdir(&directory).map_err(|errno| errno.to_string())?;
         let destination = Path::new(&self.plan.destination).join(&self.plan.undeclared_output_name);
         let mut outcome = Ok(());
+        let mut new_directories = NewDirectories::default();
         let _ = scanned.for_each_new_file(directory, &self.baseline, &mut |path| {
             let mut target = destination.join(scanned.stored_path(path));
-            // A file from above the working directory gets a prefixed name, which a file of the
+            // A file from outside the working directory gets a prefixed name, which a file of the
             // working directory may already have. Append underscores until the name is free.
-            while scanned.is_above_workdir() && target.symlink_metadata().is_ok() {
+            while !scanned.is_workdir() && target.symlink_metadata().is_ok() {
                 target.as_mut_os_string().push("_");
             }
             // If the parent cannot be created, the transfer fails and reports the error.
-            let _ = target.parent().map(fs::create_dir_all);
+            new_directories.create_parents(path, &target);
             let move_result = transfer(path, &target, TransferMode::Move);
             if outcome.is_ok() {
                 outcome = move_result;
             }
             ControlFlow::Continue(())
         });
+        new_directories.finish();
         outcome
     }
 }

@@ -3,7 +3,7 @@
 //! Before the ranks start, the shim writes a [`CollectionPlan`]: where the working directory is,
 //! and which of its paths are outputs. After the last process has exited, a helper process
 //! ([`collect_main`]) moves these paths next to the attempt's logs, together with all other files
-//! that the job wrote (see `new_files`). The `output_record` module of `yard-agent-base` records
+//! that the job wrote (see `undeclared`). The `output_record` module of `yard-agent-base` records
 //! when the outputs expire and which coordinators have copies.
 //!
 //! **Invariant:** in a working directory, a process that runs as root reads nothing but names,
@@ -12,6 +12,7 @@
 
 use yard_core::launch::{LaunchSpec, OutputDestination, OutputSpec};
 
+mod beside_outputs;
 mod collect;
 mod flush;
 mod new_files;
@@ -19,15 +20,17 @@ mod plan;
 mod transfer;
 mod undeclared;
 
+pub use beside_outputs::{reclaim_outputs_directory, set_aside_files_beside_outputs};
 pub use collect::{CollectionWarnings, has_files_to_collect, main as collect_main};
 pub use flush::main as flush_main;
 pub use new_files::CACHE_DIRECTORIES;
 pub use plan::{
-    BaseDirectory, COLLECTION_PLAN_FILE, CollectionPlan, OutputSource, PathInBase, PathOutput,
-    RETAINED_SCRATCH_DIRECTORY,
+    BaseDirectory, COLLECTION_PLAN_FILE, CollectionPlan, OtherDirectory, OutputSource, PathInBase,
+    PathOutput, RETAINED_SCRATCH_DIRECTORY, step_layer_name,
 };
 
-/// Whether a job may leave files that the node must keep.
+/// Whether a job is expected to leave files that the node must keep. For any other job, the shim
+/// removes the collection plan if it finds no files.
 pub fn needs_collection(launch: &LaunchSpec) -> bool {
     launch.code.is_some()
         || launch.image.is_some()

@@ -14,7 +14,7 @@ use std::ops::ControlFlow;
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use yard_agent_base::shim_dir::CODE_BUNDLE_FILE;
 use yard_agent_base::tree::{TreeEntry, WalkEvent, stat_at, walk};
 use yard_common::limits::{CODE_MANIFEST_BYTES_MAX, TRANSFER_DEPTH_MAX};
@@ -60,69 +60,43 @@ impl Baseline {
 
     /// Calls `on_new_file` with each new file or symlink below an open directory, until a call
     /// returns `Break`. The reported paths start with `prefix`, the directory's path relative to
-    /// the root of the uploaded code. Ignores generated directories, such as caches. Also ignores a
-    /// top-level entry if `is_skipped` returns true for its name.
+    /// the root of the uploaded code. Ignores generated directories, such as caches, and each entry
+    /// for which `is_skipped` returns true.
     pub(super) fn for_each_new_file(
         &self,
         directory: OwnedFd,
         prefix: &Path,
-        is_skipped: &dyn Fn(&OsStr) -> bool,
+        is_skipped: &dyn Fn(TreeEntry<'_>, &Path) -> bool,
         on_new_file: &mut dyn FnMut(&Path) -> ControlFlow<()>,
     ) -> ControlFlow<()> {
-        // The top level has a walk of its own, so that skipped directories are not read at all.
+        // Each level has a walk of its own, so that ignored directories are not read at all.
         let depth_max = 1;
         walk(directory, depth_max, &mut |entry, event| {
-            let name = OsStr::from_bytes(entry.name.to_bytes());
-            let path = prefix.join(name);
-            if is_skipped(name) {
-                ControlFlow::Continue(())
-            } else if event == WalkEvent::NonDirectory && self.is_new(entry, &path) {
+            let path = prefix.join(OsStr::from_bytes(entry.name.to_bytes()));
+            if event == WalkEvent::NonDirectory
+                && !is_skipped(entry, &path)
+                && self.is_new(entry, &path)
+            {
                 on_new_file(&path)
             } else if event == WalkEvent::Directory
-                && !is_generated_directory(entry)
+                && !is_skipped(entry, &path)
+                && path.components().count() < TRANSFER_DEPTH_MAX
                 && let Ok(subdirectory) = entry.open_directory()
+                && !is_generated_directory(entry.name.to_bytes(), &subdirectory)
             {
-                self.for_each_new_file_below(subdirectory, &path, on_new_file)
+                self.for_each_new_file(subdirectory, &path, is_skipped, on_new_file)
             } else {
                 ControlFlow::Continue(())
             }
         })
     }
 
-    /// The part of `for_each_new_file` that walks one top-level subdirectory.
-    fn for_each_new_file_below(
-        &self,
-        directory: OwnedFd,
-        prefix: &Path,
-        on_new_file: &mut dyn FnMut(&Path) -> ControlFlow<()>,
-    ) -> ControlFlow<()> {
-        // The path of each ancestor of the current entry, and whether its contents are ignored.
-        let mut ancestors: Vec<(PathBuf, bool)> = Vec::new();
-        walk(directory, TRANSFER_DEPTH_MAX - 1, &mut |entry, event| {
-            let name = OsStr::from_bytes(entry.name.to_bytes());
-            let (parent, is_ignored) = ancestors
-                .last()
-                .map_or((prefix, false), |(path, is_ignored)| (path.as_path(), *is_ignored));
-            match event {
-                WalkEvent::Directory => {
-                    ancestors
-                        .push((parent.join(name), is_ignored || is_generated_directory(entry)));
-                }
-                // The name `.` means that the current directory could not be read to its end. Its
-                // `DirectoryEnd` still follows, and removes it from `ancestors`.
-                WalkEvent::Unreadable(_) if name == "." => {}
-                WalkEvent::DirectoryEnd | WalkEvent::TooDeep | WalkEvent::Unreadable(_) => {
-                    drop(ancestors.pop())
-                }
-                WalkEvent::NonDirectory if is_ignored => {}
-                WalkEvent::NonDirectory => {
-                    let path = parent.join(name);
-                    if self.is_new(entry, &path) {
-                        on_new_file(&path)?;
-                    }
-                }
-            }
-            ControlFlow::Continue(())
+    /// Whether an entry is a file whose modification time precedes the start of the ranks.
+    pub(super) fn has_old_contents(&self, entry: TreeEntry<'_>) -> bool {
+        stat_at(entry.parent, entry.name, StatxFlags::TYPE | StatxFlags::MTIME).is_ok_and(|stat| {
+            let mtime = (stat.stx_mtime.tv_sec, i64::from(stat.stx_mtime.tv_nsec));
+            FileType::from_raw_mode(stat.stx_mode.into()) != FileType::Directory
+                && mtime < self.collection_plan_ctime
         })
     }
 
@@ -157,14 +131,12 @@ impl Baseline {
     }
 }
 
-/// Whether a directory is a cache, package metadata, or a Python virtual environment.
-fn is_generated_directory(entry: TreeEntry<'_>) -> bool {
-    let name = entry.name.to_bytes();
-    let is_venv =
-        |directory: OwnedFd| stat_at(directory.as_fd(), "pyvenv.cfg", StatxFlags::TYPE).is_ok();
+/// Whether a directory is a cache, package metadata, or a Python or conda environment.
+fn is_generated_directory(name: &[u8], directory: &OwnedFd) -> bool {
+    let has_marker = |marker| stat_at(directory.as_fd(), marker, StatxFlags::TYPE).is_ok();
     CACHE_DIRECTORIES.iter().any(|cache| name == cache.as_bytes())
         || name.ends_with(b".egg-info")
-        || entry.open_directory().is_ok_and(is_venv)
+        || ["pyvenv.cfg", "conda-meta", "CACHEDIR.TAG"].into_iter().any(has_marker)
 }
 
 /// Whether the first `content.len` bytes of a file have the hash `content.sha256`.
@@ -207,7 +179,7 @@ mod tests {
         let _ = Baseline::open(shim_dir).unwrap().for_each_new_file(
             directory,
             Path::new(""),
-            &|name| skipped_names.iter().any(|skipped_name| name == *skipped_name),
+            &|_, path| skipped_names.iter().any(|name| path == Path::new(name)),
             &mut |path| {
                 paths.push(path.display().to_string());
                 ControlFlow::Continue(())
@@ -247,6 +219,7 @@ mod tests {
             code_directory,
             &[("env/pyvenv.cfg", ""), ("env/lib/torch.py", "x"), ("usr/x", "x")],
         );
+        write_files(code_directory, &[("a/hub/CACHEDIR.TAG", ""), ("a/hub/blob", "x")]);
         fs::create_dir(code_directory.join("empty")).unwrap();
         nix::unistd::mkfifo(&code_directory.join("pipe"), nix::sys::stat::Mode::S_IRWXU).unwrap();
         std::os::unix::fs::symlink("/etc", code_directory.join("link")).unwrap();

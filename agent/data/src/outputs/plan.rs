@@ -8,9 +8,10 @@ use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
-use yard_agent_base::shim_dir::WRITABLE_LAYER_DIR;
+use yard_agent_base::shim_dir::{JOB_INPUTS_DIR, WRITABLE_LAYER_DIR};
 use yard_agent_base::tree::{TreeEntry, WalkRoot};
 use yard_common::limits::ASSIGNMENT_DETAIL_BYTES_MAX;
+use yard_common::spec::task_paths::IMAGE_ENTRY_PREFIX;
 use yard_runtime::files;
 
 /// The name of the plan's file. Files that changed after the plan was written count as written by
@@ -44,6 +45,26 @@ pub struct CollectionPlan {
     /// The name of the output that receives the undeclared files.
     #[n(5)]
     pub undeclared_output_name: String,
+    /// The other directories to scan for undeclared files.
+    #[n(6)]
+    #[cbor(default)]
+    pub other_directories: Vec<OtherDirectory>,
+    /// Paths that hold no results, such as the job's `TMPDIR`.
+    #[n(7)]
+    #[cbor(default)]
+    pub skipped_paths: Vec<PathInBase>,
+}
+
+/// A directory other than the working directory that the job can write, and that is deleted with
+/// the assignment.
+#[derive(Clone, Debug, Encode, Decode)]
+pub struct OtherDirectory {
+    /// Where the directory is stored.
+    #[n(0)]
+    pub location: PathInBase,
+    /// The prefix that its entries get in the output for undeclared files.
+    #[n(1)]
+    pub entry_prefix: String,
 }
 
 /// An output that the job file declares as a path, relative to the job's working directory.
@@ -100,17 +121,35 @@ pub enum BaseDirectory {
     /// The writable layer of the job's image.
     #[n(1)]
     WritableLayer,
+    /// The directory of the inputs that the node has downloaded.
+    #[n(2)]
+    Inputs,
+    /// The writable layer of the image of a job step, with the id in [`step_layer_name`].
+    #[n(3)]
+    StepLayer(#[n(0)] u64),
+}
+
+/// The name of the directory for the writable layer of a job step.
+#[must_use]
+pub fn step_layer_name(id: u64) -> String {
+    format!("step-{id:016x}")
 }
 
 impl CollectionPlan {
     /// Reads the plan from a shim's directory. Returns `None` if there is no readable plan, as
-    /// after a collection.
+    /// after a collection. Adds the writable layers of the job steps that have started since.
     pub fn read(shim_dir: &Path) -> Option<CollectionPlan> {
-        minicbor::decode(
-            &files::read(&shim_dir.join(COLLECTION_PLAN_FILE), 2 * ASSIGNMENT_DETAIL_BYTES_MAX)
-                .ok()?,
-        )
-        .ok()
+        let path = shim_dir.join(COLLECTION_PLAN_FILE);
+        let bytes = files::read(&path, 2 * ASSIGNMENT_DETAIL_BYTES_MAX).ok()?;
+        let mut plan: CollectionPlan = minicbor::decode(&bytes).ok()?;
+        let layers = std::fs::read_dir(shim_dir.join(WRITABLE_LAYER_DIR)).into_iter().flatten();
+        plan.other_directories.extend(layers.filter_map(|layer| {
+            let name = layer.ok()?.file_name();
+            let id = u64::from_str_radix(name.to_str()?.strip_prefix("step-")?, 16).ok()?;
+            let location = PathInBase { base: BaseDirectory::StepLayer(id), path: String::new() };
+            Some(OtherDirectory { location, entry_prefix: IMAGE_ENTRY_PREFIX.into() })
+        }));
+        Some(plan)
     }
 
     /// Writes the plan into the directory of a shim.
@@ -130,6 +169,10 @@ impl CollectionPlan {
             }
             BaseDirectory::Scratch => PathBuf::from(&self.scratch_directory),
             BaseDirectory::WritableLayer => shim_dir.join(WRITABLE_LAYER_DIR).join("upper"),
+            BaseDirectory::Inputs => shim_dir.join(JOB_INPUTS_DIR),
+            BaseDirectory::StepLayer(id) => {
+                shim_dir.join(WRITABLE_LAYER_DIR).join(step_layer_name(id)).join("upper")
+            }
         };
         Ok(WalkRoot::open(&path)?.entry().open_directory()?)
     }

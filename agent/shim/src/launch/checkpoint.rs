@@ -32,6 +32,8 @@ const REASON_FILE: &str = "checkpoint-reason";
 /// A symlink to `REASON_FILE`; `REQUEST_FILE` is a hard link to this symlink. Even `stat` updates
 /// the access time of a symlink that it follows, which tells whether the job has seen a request.
 const REASON_LINK: &str = "checkpoint-link";
+/// All files that requests create in the scratch directory.
+pub(crate) const CHECKPOINT_REQUEST_FILES: [&str; 3] = [REQUEST_FILE, REASON_FILE, REASON_LINK];
 /// How many bytes of the result in `RESUME_CHOICE_FILE` are read.
 const RESUME_RESULT_BYTES_MAX: u64 = 64 * 1024;
 
@@ -365,7 +367,7 @@ impl CheckpointRequester<'_> {
     /// Removes the request, and the files behind it.
     pub(crate) fn remove_all_files(&self) {
         let Ok(directory) = self.open_scratch_dir() else { return };
-        for name in [REQUEST_FILE, REASON_FILE, REASON_LINK] {
+        for name in CHECKPOINT_REQUEST_FILES {
             let _ = unlinkat(&directory, name, UnlinkatFlags::NoRemoveDir);
         }
     }

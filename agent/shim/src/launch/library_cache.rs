@@ -18,6 +18,9 @@ use yard_agent_images::root::{HUB_CACHE_DIRECTORY, LIBRARY_CACHE_MOUNT_POINT};
 
 /// The subdirectory for `HF_HOME`.
 const HUGGING_FACE_HOME: &str = "huggingface";
+/// The variables with which a job or its image moves these caches elsewhere.
+pub(crate) const CACHE_VARIABLES: [&str; 5] =
+    ["TRITON_CACHE_DIR", "TRITON_HOME", "TORCHINDUCTOR_CACHE_DIR", "HF_HOME", "XDG_CACHE_HOME"];
 
 /// The user's entry, as one assignment uses it.
 #[derive(Debug)]

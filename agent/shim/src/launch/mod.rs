@@ -45,9 +45,10 @@ mod virtual_env;
 mod worker;
 
 pub use assignment::{ArrayIndexRange, AssignmentDetails, GangNode, TaskParams};
-pub(crate) use checkpoint::CheckpointRequester;
+pub(crate) use checkpoint::{CHECKPOINT_REQUEST_FILES, CheckpointRequester};
 pub(crate) use container::Container;
 pub use environment::{assignment_marker, assignment_marker_prefix};
+pub(crate) use library_cache::CACHE_VARIABLES;
 pub(crate) use mpi::MpiBootstrapProtocol;
 pub(crate) use offer::GangOffer;
 pub(crate) use port::ReservedPort;
@@ -55,3 +56,4 @@ pub(crate) use sandbox::Sandbox;
 pub use shim_input::{NodeSettings, ShimInput};
 pub(crate) use step::{StepContainer, image_spec};
 pub(crate) use task::{LogPipe, Process, ShimDuty, TaskLaunch, c_string};
+pub(crate) use worker::LOCAL_STORE_DIR;

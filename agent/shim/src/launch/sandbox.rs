@@ -11,6 +11,7 @@ use super::open_mpi::PmixCompatibleOpenMpi;
 use super::port::ReservedPort;
 use super::shim_input::ShimInput;
 use crate::checkpoints::Storage;
+use crate::prepare::PRIVATE_TMPDIR;
 use std::ffi::{CString, OsString};
 use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
@@ -79,6 +80,8 @@ pub(crate) struct Sandbox {
     /// Directories that are bind-mounted in that namespace, each as a pair of the path that the job
     /// sees and the path that the shim sees.
     pub(crate) temp_dir_mounts: Vec<(&'static str, PathBuf)>,
+    /// Whether the job's `/tmp` is a part of the scratch directory.
+    pub(crate) has_private_tmp: bool,
     /// Whether the job sees its code below [`CODE_MOUNT_POINT`], on every node and in every
     /// attempt.
     pub(crate) has_code_mount: bool,
@@ -169,6 +172,7 @@ impl Sandbox {
             cgroup_handle: None,
             mount_namespace: None,
             temp_dir_mounts: Vec::new(),
+            has_private_tmp: false,
             has_code_mount: false,
             resumes_from_other_job: false,
             checkpoint_storage: Storage::default(),
@@ -209,6 +213,19 @@ impl Sandbox {
     /// Sets a variable in the environment of all processes.
     pub(crate) fn set_variable(&mut self, name: &str, value: impl ToString) {
         self.prepare_step_variables.insert(name.into(), value.to_string());
+    }
+
+    /// Records that the job has a private `/tmp`, and points `TMPDIR` into it.
+    pub(crate) fn use_private_tmp(&mut self) {
+        self.has_private_tmp = true;
+        self.set_variable("TMPDIR", self.tmpdir_in(self.container.as_ref()));
+    }
+
+    /// The `TMPDIR` in a private `/tmp`, or `/tmp` itself if the job mounts something there.
+    pub(super) fn tmpdir_in(&self, container: Option<&Container>) -> &'static str {
+        let path = Path::new(PRIVATE_TMPDIR);
+        let exists = !self.is_on_volume(path) && container.is_none_or(|it| it.has_directory(path));
+        if exists { PRIVATE_TMPDIR } else { "/tmp" }
     }
 
     /// The remaining time of the job's prepare timeout, in milliseconds.

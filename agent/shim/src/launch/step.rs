@@ -225,7 +225,7 @@ impl TaskLaunch {
         kept_variables.retain(|name, _| image.kept_variables.contains(name));
         container.set_variables(&image_spec(image), &sandbox.account, &mut variables);
         let keeps_library_path = kept_variables.contains_key("LD_LIBRARY_PATH");
-        variables.insert("TMPDIR".into(), "/tmp".into());
+        variables.insert("TMPDIR".into(), sandbox.tmpdir_in(Some(container)).into());
         variables.extend(kept_variables);
         container.add_cuda_compat_library_path(keeps_library_path, &mut variables);
         let helper_directory = sandbox.job_step_helper_directory();

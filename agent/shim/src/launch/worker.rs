@@ -9,7 +9,7 @@ use yard_common::spec::batch::Batch;
 
 /// The directory below the scratch directory in which a worker without `batch.output` keeps its
 /// files.
-const LOCAL_STORE_DIR: &str = ".yard-batch";
+pub(crate) const LOCAL_STORE_DIR: &str = ".yard-batch";
 
 impl Sandbox {
     /// The arguments that precede a worker's command; empty unless this is a batch scoring job.

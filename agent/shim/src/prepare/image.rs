@@ -92,7 +92,6 @@ impl Step for ReceiveImageNamespace {
             ContainerRoot::receive(shim_socket.as_fd()).map_err(PrepareError::ImageNotReady)?;
         let StagedImage { image, note, .. } = read_staged_image(sandbox)?;
         sandbox.workdir = c_string(&root.info.start_directory)?;
-        sandbox.set_variable("TMPDIR", "/tmp");
         sandbox.set_variable("YARD_IMAGE_DIGEST", image.digest);
         let note = note.map(|note| format!("{IMAGE_NOTE_PREFIX}{note}"));
         for note in note.iter().chain(&root.info.notes) {
@@ -109,6 +108,7 @@ impl Step for ReceiveImageNamespace {
         let largest_layer = Path::new(&store_directory).join(&image.largest_layer_key);
         super::record_cache_locality(sandbox, locality_key, &largest_layer);
         sandbox.container = Some(Container { root, config: image.config });
+        sandbox.use_private_tmp();
         Ok(())
     }
 }

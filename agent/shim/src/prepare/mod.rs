@@ -35,11 +35,15 @@ mod scripts;
 mod secrets;
 mod shared_temp;
 mod snapshots;
+mod undeclared;
+mod vm_disk;
 mod workdir;
 mod wrappers;
 
 pub(crate) use image::build_job_step_root_fs_request;
 pub use namespaces::can_create_job_mount_namespace;
+pub(crate) use path_outputs::discard_needless_collection_plan;
+pub(crate) use scratch::PRIVATE_TMPDIR;
 
 use crate::launch::{Process, Sandbox, ShimInput};
 use crate::limits::JOB_DIRECTORY_TIMEOUT_MS;
@@ -64,6 +68,7 @@ pub(crate) const PREPARE_STEPS: &[&dyn Step] = &[
     &workdir::ChooseWorkdir,
     &namespaces::CreateNamespaces,
     &mounts::MountVolumes,
+    &vm_disk::CheckResultPaths,
     &code::UnpackCode,
     &secrets::PassSecrets,
     &outputs::CreateOutputDirectories,

@@ -22,8 +22,8 @@ use yard_agent_base::prepare_error::PrepareError;
 use yard_agent_base::shim_dir::{CODE_MOUNT_POINT, CODE_TOP_DIR, log};
 use yard_common::spec::policy::Checkpoint;
 
-/// The node's world-writable temporary directories. The first is the job's `TMPDIR`.
-const TEMP_DIRECTORIES: [&str; 2] = ["/tmp", "/var/tmp"];
+/// The node's world-writable temporary directories.
+pub(super) const TEMP_DIRECTORIES: [&str; 2] = ["/tmp", "/var/tmp"];
 /// The table of host names.
 const HOSTS_FILE: &str = "/etc/hosts";
 /// POSIX shared memory.
@@ -97,6 +97,9 @@ impl Step for CreateNamespaces {
         }
         let private_tmp = (is_isolated && !needs_node_temp_directories(sandbox))
             .then(|| scratch::tmp_directory(&sandbox.scratch_dir));
+        if private_tmp.is_some() || sandbox.launch.image.is_some() {
+            scratch::create_private_tmpdir(sandbox)?;
+        }
         let will_mount_volumes = !sandbox.launch.mounts.is_empty() && geteuid().is_root();
         // Every node and attempt sees its managed checkpoints at one path, since frameworks store
         // that path and send it to other ranks. Without a namespace, the job gets the node's path.
@@ -232,8 +235,7 @@ fn set_up_mounts(sandbox: &mut Sandbox, mounts: &PrivateMounts) -> bool {
                         .map(|temp_directory| (temp_directory, private_tmp.clone()))
                         .into();
                 }
-                let [default_temp_directory, _] = TEMP_DIRECTORIES;
-                sandbox.set_variable("TMPDIR", default_temp_directory);
+                sandbox.use_private_tmp();
             }
             sandbox.mount_namespace = mount_namespace;
             true
@@ -367,8 +369,7 @@ fn mount_private_directories(mounts: &PrivateMounts) -> nix::Result<Vec<OwnedFd>
     if mount(Some("mqueue"), MESSAGE_QUEUE_DIRECTORY, Some("mqueue"), flags, NONE).is_ok() {
         ipc_directories.push(open_directory(MESSAGE_QUEUE_DIRECTORY)?);
     }
-    // The same private directory is mounted on both paths: first on /var/tmp, and then on /tmp, the
-    // job's `TMPDIR`.
+    // The same private directory is mounted on both paths: first on /var/tmp, and then on /tmp.
     for temp_directory in
         TEMP_DIRECTORIES.iter().rev().filter(|temp_directory| Path::new(temp_directory).is_dir())
     {

@@ -4,9 +4,11 @@
 
 use super::{Step, StepProgram};
 use crate::launch::Sandbox;
+use std::os::unix::fs::fchown;
 use std::path::Path;
 use yard_agent_base::prepare_error::{EXIT_JOB_ERROR, PrepareError};
 use yard_agent_base::task_files::create_directories;
+use yard_agent_base::tree::WalkRoot;
 use yard_common::cause::PrepareStep;
 use yard_common::format_duration;
 use yard_core::launch::OutputDestination;
@@ -64,15 +66,25 @@ impl Step for CreateOutputDirectories {
         "outputs"
     }
 
-    /// Creates the directories of the outputs that the cluster keeps. Root owns their parent
-    /// directories, so the job cannot replace a path that root opens.
+    /// Creates the directories of the outputs that the cluster keeps. Another assignment of the
+    /// attempt may have given their parent to the user, so owners are changed by descriptor.
     fn prepare(&self, sandbox: &mut Sandbox) -> Result<(), PrepareError> {
         for output in sandbox.launch.outputs.clone() {
             let path = sandbox.output_directory(&output)?;
             if output.destination == OutputDestination::Cluster {
                 path.parent().map_or(Ok(()), |parent| create_directories(parent, 0o711))?;
                 create_directories(&path, 0o700)?;
-                sandbox.account.chown(&path)?;
+                if sandbox.account.identity.is_some() {
+                    let (uid, gid) = sandbox.owner_ids();
+                    let directory =
+                        WalkRoot::open(&path).and_then(|it| it.entry().open_directory());
+                    let result = directory.map_err(Into::into);
+                    let result = result.and_then(|it| fchown(it, Some(uid), Some(gid)));
+                    result.map_err(|source| PrepareError::FileAccess {
+                        path: path.clone(),
+                        source,
+                    })?;
+                }
             }
             if output.workdir_path.is_none() {
                 set_output_variables(sandbox, &output.id, &path);

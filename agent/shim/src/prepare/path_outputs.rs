@@ -5,7 +5,7 @@
 //! Nothing is created for these outputs: scripts may expect to create, replace or rename the path.
 //! Both steps come after the image is mounted, since the image may set the working directory.
 
-use super::{Step, code};
+use super::{Step, code, undeclared};
 use crate::file_clock::wait_for_tick;
 use crate::launch::Sandbox;
 use rustix::fs::{Mode, OFlags, ResolveFlags, openat2};
@@ -14,6 +14,7 @@ use std::path::{Path, PathBuf};
 use yard_agent_base::prepare_error::PrepareError;
 use yard_agent_data::outputs::{
     BaseDirectory, COLLECTION_PLAN_FILE, CollectionPlan, OutputSource, PathInBase, PathOutput,
+    cluster_stored_outputs, has_files_to_collect, needs_collection,
 };
 
 /// Sets `YARD_OUTPUT_<ID>` for each output below the working directory.
@@ -45,20 +46,43 @@ impl Step for WriteCollectionPlan {
     }
 
     fn prepare(&self, sandbox: &mut Sandbox) -> Result<(), PrepareError> {
-        if !yard_agent_data::outputs::needs_collection(&sandbox.launch) {
+        let plan = build_collection_plan(sandbox)?;
+        let launch = &sandbox.launch;
+        let has_directories =
+            plan.undeclared_files_root.is_some() || !plan.other_directories.is_empty();
+        if !has_directories && !needs_collection(launch) && !launch.has_steps() {
             return Ok(());
         }
         let path = sandbox.shim_dir.join(COLLECTION_PLAN_FILE);
         let file_error = |source| PrepareError::FileAccess { path: path.clone(), source };
-        build_collection_plan(sandbox)?.write(&sandbox.shim_dir).map_err(file_error)?;
+        plan.write(&sandbox.shim_dir).map_err(file_error)?;
+        // Scripts derive paths such as `${YARD_OUTPUT_MODEL}_merged`. The agent reads the outputs
+        // of a batch worker while it runs, so it keeps their directory.
+        if cluster_stored_outputs(launch).next().is_some() && launch.worker.is_none() {
+            sandbox.account.chown(Path::new(&plan.destination))?;
+        }
         // Files that the prepare steps have created must be older than the plan, or they would
         // count as results. So `wait_for_tick` touches the plan until its timestamp advances.
         // Uploaded code does not need this wait, because it is recognized by its contents.
-        let launch = &sandbox.launch;
-        if launch.prepare.is_some() || launch.package_file.is_some() || launch.image.is_some() {
+        if launch.prepare.is_some()
+            || launch.package_file.is_some()
+            || launch.image.is_some()
+            || plan.other_directories.iter().any(|it| it.location.base == BaseDirectory::Inputs)
+        {
             wait_for_tick(std::fs::File::open(&path).map_err(file_error)?.as_fd());
         }
         Ok(())
+    }
+}
+
+/// Removes the plan of a job that was not expected to leave files, and has left none. The agent
+/// then has nothing to save. No process of the job may be running.
+pub(crate) fn discard_needless_collection_plan(sandbox: &Sandbox) {
+    let shim_dir = &sandbox.shim_dir;
+    if !needs_collection(&sandbox.launch)
+        && CollectionPlan::read(shim_dir).is_some_and(|plan| !has_files_to_collect(&plan, shim_dir))
+    {
+        let _ = std::fs::remove_file(shim_dir.join(COLLECTION_PLAN_FILE));
     }
 }
 
@@ -107,6 +131,8 @@ fn build_collection_plan(sandbox: &Sandbox) -> Result<CollectionPlan, PrepareErr
         outputs,
         undeclared_files_root,
         undeclared_output_name: undeclared_name,
+        other_directories: undeclared::other_directories(sandbox),
+        skipped_paths: undeclared::skipped_paths(sandbox),
     })
 }
 
@@ -144,7 +170,7 @@ pub(super) fn locate_directory(sandbox: &Sandbox, directory: &Path) -> OutputSou
 /// The path of a directory relative to the image's root, with symlinks resolved within the image.
 /// Returns `None` if the directory is on another mount, such as one from the node, or cannot be
 /// opened.
-fn path_in_image(root: &OwnedFd, directory: &Path) -> Option<PathBuf> {
+pub(super) fn path_in_image(root: &OwnedFd, directory: &Path) -> Option<PathBuf> {
     let resolve_flags = ResolveFlags::IN_ROOT | ResolveFlags::NO_XDEV | ResolveFlags::NO_MAGICLINKS;
     let open_flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
     let directory_fd = openat2(root, directory, open_flags, Mode::empty(), resolve_flags).ok()?;

@@ -14,6 +14,10 @@ use yard_agent_data::outputs::{COLLECTION_PLAN_FILE, RETAINED_SCRATCH_DIRECTORY}
 
 /// How many times to try creating a directory whose parent is removed concurrently.
 const CREATE_TRIES_MAX: u32 = 100;
+/// The `TMPDIR` of a job with a private `/tmp`. Its files are discarded, whereas those that a job
+/// saves by name in `/tmp` are kept. The path is short, for the sake of socket addresses, and
+/// hidden from `rm -r /tmp/*`.
+pub(crate) const PRIVATE_TMPDIR: &str = "/tmp/.tmp";
 
 pub(super) struct CreateScratch;
 
@@ -60,6 +64,14 @@ pub(super) fn tmp_directory(scratch_dir: &Path) -> PathBuf {
     scratch_dir.join("tmp")
 }
 
+/// Creates the directory that the job sees at [`PRIVATE_TMPDIR`]. Root must still own the scratch
+/// directory.
+pub(super) fn create_private_tmpdir(sandbox: &Sandbox) -> Result<(), PrepareError> {
+    let path = sandbox.scratch_dir.join(PRIVATE_TMPDIR.trim_start_matches('/'));
+    create_sticky_directory(&path)?;
+    sandbox.account.chown(&path)
+}
+
 /// Transfers ownership to the job's user. From then on, root must not trust the contents.
 pub(super) fn chown_to_job_user(scratch_dir: &Path, account: &Account) -> Result<(), PrepareError> {
     account.chown(&tmp_directory(scratch_dir))?;
@@ -70,11 +82,14 @@ pub(super) fn chown_to_job_user(scratch_dir: &Path, account: &Account) -> Result
 /// are not trusted.
 fn create_scratch_directory(path: &Path) -> Result<(), PrepareError> {
     create_new_directory(path)?;
-    let tmp_path = tmp_directory(path);
-    create_new_directory(&tmp_path)?;
-    // Some programs expect the mode of /tmp. The parent directory keeps other users out.
-    let result = fs::set_permissions(&tmp_path, fs::Permissions::from_mode(0o1777));
-    result.map_err(|source| PrepareError::FileAccess { path: tmp_path, source })
+    create_sticky_directory(&tmp_directory(path))
+}
+
+/// Some programs expect the mode of /tmp. The scratch directory keeps other users out.
+fn create_sticky_directory(path: &Path) -> Result<(), PrepareError> {
+    let result = fs::create_dir(path)
+        .and_then(|()| fs::set_permissions(path, fs::Permissions::from_mode(0o1777)));
+    result.map_err(|source| PrepareError::FileAccess { path: path.into(), source })
 }
 
 /// Creates a directory that must not exist yet. Retries if the parent disappears: the agent removes

@@ -152,6 +152,7 @@ fn private_root(sandbox: &Sandbox, declared_path: &str) -> Option<Root> {
     let (base_directory, in_image) = match base {
         BaseDirectory::Scratch => (sandbox.scratch_dir.clone(), None),
         BaseDirectory::WritableLayer => (".".into(), Some(path.clone().into())),
+        BaseDirectory::Inputs | BaseDirectory::StepLayer(_) => return None,
     };
     let on_node = base_directory.join(path).components().collect();
     Some(Root { name: name_of(declared_path), in_job, on_node, in_image, is_output: false })

@@ -296,6 +296,9 @@ impl Shim {
                 return Ok(());
             }
             self.is_killing = false;
+            if let Some(sandbox) = &self.sandbox {
+                crate::prepare::discard_needless_collection_plan(sandbox);
+            }
             self.journal.write(&Entry::Reaped)?;
             self.journal.report_to_agent(FromShim::Reaped);
         }

@@ -9,6 +9,7 @@
 use super::DataError;
 use nix::errno::Errno;
 use nix::fcntl::{OFlag, OpenHow, ResolveFlag, openat2};
+use nix::unistd::geteuid;
 use std::fs::File;
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::MetadataExt;
@@ -57,6 +58,12 @@ impl SafeRoot {
             errno => DataError::io(format!("cannot open the directory: {errno}")),
         })?);
         let metadata = directory.metadata().map_err(|error| DataError::io(error.to_string()))?;
+        // A running job owns the parent of its outputs. It must not borrow another user's identity
+        // by moving that user's directory there.
+        let parent_uid = path.parent().and_then(|parent| parent.metadata().ok()).map(|it| it.uid());
+        if parent_uid.is_some_and(|uid| uid != metadata.uid() && uid != geteuid().as_raw()) {
+            return Err(DataError::not_allowed("the directory belongs to another user"));
+        }
         let owner = (creator == EntryCreator::Job).then(|| (metadata.uid(), metadata.gid()));
         Ok(SafeRoot { directory, owner, resolve_flags: NO_SYMLINKS_OR_MOUNTS })
     }
@@ -151,7 +158,6 @@ fn validate_relative_path(path: &str) -> Result<PathBuf, DataError> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use nix::unistd::geteuid;
     use std::io::Read;
     use std::os::unix::fs::symlink;
     use yard_proto::internal::DataErrorKind;
@@ -247,6 +253,17 @@ mod tests {
         std::os::unix::fs::chown(path.join("sub/a"), Some(nobody_id), Some(nobody_id)).unwrap();
         std::fs::hard_link(path.join("sub/a"), path.join("sub/second")).unwrap();
         root.open_file("sub/second").unwrap();
+    }
+
+    #[yard_test::needs("root")]
+    #[test]
+    fn a_foreign_directory_among_a_jobs_own_entries_is_rejected_when_tested_as_root() {
+        let (directory, _) = create_job_root();
+        let path = directory.path().join("root");
+        std::os::unix::fs::chown(&directory, Some(65_534), None).unwrap();
+        assert!(SafeRoot::open(&path, EntryCreator::Job).is_err());
+        std::os::unix::fs::chown(&path, Some(65_534), None).unwrap();
+        SafeRoot::open(&path, EntryCreator::Job).unwrap();
     }
 
     #[test]

@@ -143,7 +143,7 @@ impl MountHelper {
     ) -> Result<MountHelper, Box<dyn std::error::Error>> {
         let sandbox = context.sandbox;
         // The name is random, because the step's number comes from the job and may not be unique.
-        let name = format!("step-{:016x}", rand::random::<u64>());
+        let name = yard_agent_data::outputs::step_layer_name(rand::random());
         let request =
             build_job_step_root_fs_request(sandbox, (image, staged_image.clone()), workdir, &name)?;
         let request_path = sandbox.shim_dir.join(&name);
