@@ -8,7 +8,7 @@
 //!   or duplicates.
 //! - [`Exec`] and [`Forward`] are streams into a running job. They do not resume.
 //! - [`Upload`] uploads a job's code to the cluster. [`FileWriter`] writes files to a running job
-//!   or to a volume.
+//!   or to a volume. [`Client::put_data`] uploads named data, and resumes after a failure.
 //! - [`login()`] exchanges a login token for an identity, after it has authenticated the server.
 //! - [`Roster`] is the list of coordinators that a client has learned from the cluster.
 //! - [`ClientError`] has a variant for each kind of failure that a caller can handle.
@@ -19,6 +19,7 @@
 mod calls;
 mod client;
 mod code;
+mod data;
 mod error;
 mod exec;
 mod failover;
@@ -37,6 +38,8 @@ pub const NOT_FOUND: tonic::Code = tonic::Code::NotFound;
 pub const UNAUTHENTICATED: tonic::Code = tonic::Code::Unauthenticated;
 /// The gRPC code for a request with an invalid field.
 pub const INVALID_ARGUMENT: tonic::Code = tonic::Code::InvalidArgument;
+/// The gRPC code for a call that the coordinator's version does not know.
+pub const UNIMPLEMENTED: tonic::Code = tonic::Code::Unimplemented;
 pub use code::{Upload, UploadSender};
 pub use error::{ClientError, Refusal};
 pub use exec::{Exec, Forward, InputSender, InteractiveStream, StreamClosed};

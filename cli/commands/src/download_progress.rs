@@ -1,7 +1,9 @@
-//! The progress line of a download, or of a slow call.
+//! The progress line of a download, an upload, or a slow call.
 
 use std::io::{self, IsTerminal, Write};
 use yard_present::text;
+use yard_present::view::images::progress_bar;
+use yard_sdk::UploadProgress;
 use yard_sdk::files::DownloadProgress;
 
 /// The control sequence that erases the rest of the terminal's line.
@@ -10,6 +12,12 @@ const ERASE_LINE: &str = "\x1b[K";
 /// Rewrites the progress line if standard error is a terminal. The last report erases the line.
 pub(crate) fn show_download_progress(progress: &DownloadProgress) {
     show_progress_line(&if progress.is_last { String::new() } else { progress_line(progress) });
+}
+
+/// Rewrites the progress line if standard error is a terminal. The caller erases the line.
+pub(crate) fn show_upload_progress(progress: &UploadProgress) {
+    let step = if progress.is_sending { "uploading" } else { "hashing" };
+    show_progress_line(&format!("{step}: {}", progress_bar(progress.bytes, progress.total_bytes)));
 }
 
 /// Replaces the progress line if standard error is a terminal. An empty line erases it.

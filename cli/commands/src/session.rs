@@ -1,7 +1,7 @@
 //! The connection of a command to its cluster, with the output format and the SDK's callbacks.
 
 use crate::args::GlobalArgs;
-use crate::download_progress::show_download_progress;
+use crate::download_progress::{show_download_progress, show_upload_progress};
 use crate::failure::Failure;
 use crate::input::read_stdin_text;
 use crate::output::{print_message, print_to_stdout};
@@ -76,7 +76,10 @@ pub(crate) async fn connect(global_args: &GlobalArgs) -> Result<Cluster, Error> 
         // If the user gives `-` in place of a job, the list of jobs is read from standard input.
         job_list: read_stdin_text,
     };
-    Ok(Cluster::connect_with(options).await?.on_download_progress(show_download_progress))
+    let cluster = Cluster::connect_with(options).await?;
+    Ok(cluster
+        .on_download_progress(show_download_progress)
+        .on_upload_progress(show_upload_progress))
 }
 
 /// Prints the SDK's message for the user (which the SDK calls a `Notice`) on standard error. Omits

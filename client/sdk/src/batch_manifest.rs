@@ -79,8 +79,12 @@ fn path_in_upload(spec: &JobSpec, batch: &Batch) -> Option<PathBuf> {
             Some(uppercase_name) => {
                 let (_, input) =
                     spec.inputs.iter().find(|(name, _)| name.upper() == uppercase_name)?;
-                // An input that comes from another job is not part of the upload.
-                (input.job.is_none().then(|| input.path.as_str())?, rest.trim_start_matches('/'))
+                // An input that comes from another job or from named data is not part of the
+                // upload.
+                (
+                    input.path.as_ref().filter(|_| input.job.is_none())?.as_str(),
+                    rest.trim_start_matches('/'),
+                )
             }
         },
     };

@@ -2,6 +2,7 @@
 
 use crate::context::{Context, Contexts, Environment, SelectedContext};
 use crate::error::{Error, ErrorKind};
+use crate::files::data::UploadProgress;
 use crate::notice::Notice;
 use crate::{coordinator_cache, credential};
 use std::fmt;
@@ -69,6 +70,7 @@ pub struct Cluster {
     pub client: Client,
     pub(crate) options: ConnectOptions,
     pub(crate) on_download_progress: fn(&DownloadProgress),
+    pub(crate) on_upload_progress: fn(&UploadProgress),
     /// The directory in which the list of coordinators is cached. It is set even if the addresses
     /// were overridden, so that connecting once with a working address refreshes the cache of a
     /// context whose own addresses are all obsolete.
@@ -141,6 +143,7 @@ impl Cluster {
             client,
             options,
             on_download_progress: |_| {},
+            on_upload_progress: |_| {},
             coordinator_cache_dir,
             _renewal_task: Arc::new(renewal_task),
         })
@@ -153,6 +156,7 @@ impl Cluster {
             client,
             options,
             on_download_progress: |_| {},
+            on_upload_progress: |_| {},
             coordinator_cache_dir: None,
             _renewal_task: Arc::default(),
         }
@@ -162,6 +166,13 @@ impl Cluster {
     #[must_use]
     pub fn on_download_progress(mut self, callback: fn(&DownloadProgress)) -> Cluster {
         self.on_download_progress = callback;
+        self
+    }
+
+    /// Like [`Cluster::on_download_progress`], for uploads of named data.
+    #[must_use]
+    pub fn on_upload_progress(mut self, callback: fn(&UploadProgress)) -> Cluster {
+        self.on_upload_progress = callback;
         self
     }
 

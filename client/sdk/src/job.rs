@@ -141,9 +141,6 @@ impl Job {
         let summary =
             download::get(&self.cluster, &location, &FileScope::default(), Some(to), per_node)
                 .await?;
-        let Some(first_missing) = summary.missing.first() else { return Ok(summary) };
-        let count = summary.missing.len();
-        let message = format!("{} is incomplete ({count} missing): {first_missing}", to.display());
-        Err(Error::new(ErrorKind::Incomplete, message, "repeat the download to resume it"))
+        summary.require_complete(to)
     }
 }

@@ -1,5 +1,7 @@
 //! Which files the removal of a finished job deletes, and which remain.
 
+use crate::files::checkpoint::names_checkpoint;
+use yard_common::checkpoint_name::CheckpointName;
 use yard_common::spec::JobSpec;
 use yard_common::spec::storage::Output;
 use yard_proto::v1;
@@ -11,7 +13,8 @@ pub struct JobToRemove {
     pub id: u64,
     /// The job's name.
     pub name: String,
-    /// The names of the outputs that the cluster stores. They are deleted with the job.
+    /// The names of the outputs that the cluster stores, and of the job's checkpoint and undeclared
+    /// files. They are deleted with the job.
     pub stored_outputs: Vec<String>,
     /// The paths outside the cluster's storage that the job could write to. They are not deleted.
     external_paths: Vec<String>,
@@ -36,6 +39,11 @@ impl JobToRemove {
                 Output::Path(path) => external_paths.push(path.to_string()),
             }
         }
+        // The summary of an array does not have its tasks' checkpoints.
+        let may_have_checkpoint = job.checkpoint.is_some() || job.is_array && job.attempt > 0;
+        if may_have_checkpoint && names_checkpoint(&spec, CheckpointName::NEWEST) {
+            stored_outputs.push(CheckpointName::NEWEST.into());
+        }
         external_paths.extend(spec.logs.dir.as_ref().map(|dir| dir.to_string()));
         let batch_with_directory = spec.batch.as_ref().filter(|batch| !batch.is_managed());
         external_paths.extend(batch_with_directory.map(|batch| batch.output.to_string()));
@@ -44,6 +52,18 @@ impl JobToRemove {
         external_paths.sort();
         external_paths.dedup();
         JobToRemove { id: job.id, name: job.name.clone(), stored_outputs, external_paths }
+    }
+
+    /// Adds the undeclared files that `response` lists, or cannot rule out.
+    pub fn add_undeclared_files(&mut self, response: &v1::ListOutputsResponse) {
+        // A row without a node reports that the whole list is unknown.
+        let is_incomplete = !response.busy_nodes.is_empty()
+            || response.outputs.iter().any(|row| row.node.is_empty());
+        if let Some(row) = response.undeclared.iter().find(|row| row.files > 0) {
+            self.stored_outputs.push(format!("{} (undeclared files)", row.name));
+        } else if is_incomplete && self.stored_outputs.is_empty() {
+            self.stored_outputs.push("any undeclared files, which cannot be listed now".into());
+        }
     }
 
     /// A note for each kind of files that the removal has not deleted.

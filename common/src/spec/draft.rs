@@ -397,7 +397,10 @@ impl Draft {
     fn set_with_location(&mut self, path: &str, value: &str, at: Location) {
         let is_yaml = value.starts_with(['[', '{', '"', '\'']);
         match path {
-            // `#YARD --secret` and `#YARD --outputs` behave like the command-line flags.
+            // `#YARD --data`, `--secret` and `--outputs` behave like the command-line flags.
+            "data" if at.origin == Origin::Directive => {
+                return self.add_data_with_location(value, at);
+            }
             "secret" if at.origin == Origin::Directive => {
                 return self.add_secret_with_location(value, at);
             }

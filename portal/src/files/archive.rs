@@ -62,11 +62,11 @@ fn tar_header_or_placeholder(path: &str, entry: &v1::FileEntry) -> io::Result<Ve
     header.set_uid(0);
     header.set_gid(0);
     header.set_size(0);
-    header.set_mode(if entry.executable() || entry.kind() == v1::FileKind::Directory {
-        0o755
-    } else {
-        0o644
-    });
+    let is_directory = entry.kind() == v1::FileKind::Directory;
+    let default_mode = if entry.executable() || is_directory { 0o755 } else { 0o644 };
+    // `tar` ignores the umask if it runs as root, so only the owner may write.
+    let owner_mode = if is_directory { 0o700 } else { 0o400 };
+    header.set_mode(entry.mode.unwrap_or(default_mode) & 0o755 | owner_mode);
     let has_utf8_name = !entry.not_utf8;
     match entry.kind() {
         v1::FileKind::File if has_utf8_name => {

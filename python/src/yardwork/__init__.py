@@ -33,6 +33,7 @@ map = _current.map
 score = _current.score
 job = _current.job
 jobs = _current.jobs
+data = _current.data
 pools = _current.pools
 queues = _current.queues
 volumes = _current.volumes
@@ -59,6 +60,7 @@ __all__ = [
     "attempt",
     "checkpoint_dir",
     "checkpoint_requested",
+    "data",
     "job",
     "jobs",
     "pools",

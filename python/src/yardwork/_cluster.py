@@ -10,6 +10,7 @@ from contextlib import suppress
 from typing import Any, Literal, TypeVar, overload
 
 from ._admin import Pools, Queues, Secrets, Volumes
+from ._data import Data
 from ._errors import InvalidError, NotFoundError
 from ._job import Job, Search, Task
 from ._map._job import MAP_LABEL, UNNAMED_LABEL, MapJob
@@ -42,6 +43,7 @@ class Cluster:
 
     def __init__(self, context: str | None = None, *, address: str | None = None) -> None:
         self._program = program = Program(flags({"context": context, "address": address}))
+        self.data = Data(program)
         self.pools, self.queues = Pools(program, "pool"), Queues(program, "queue")
         self.volumes, self.secrets = Volumes(program, "mount"), Secrets(program, "secret")
 

@@ -76,7 +76,8 @@ pub enum NodeCommand {
         #[arg(long, short)]
         yes: bool,
     },
-    /// Remove drained or lost nodes from the cluster permanently
+    /// Move the files of drained nodes to the coordinators, and remove drained or lost nodes
+    /// permanently
     Rm {
         /// Node names
         #[arg(required = true)]
@@ -84,6 +85,9 @@ pub enum NodeCommand {
         /// Do not ask for confirmation if a node has the only copy of outputs or logs
         #[arg(long, short)]
         yes: bool,
+        /// Remove a node even if some of its files cannot be moved
+        #[arg(long)]
+        force: bool,
     },
     /// Print a single-use token for `yard agent join`
     Invite {

@@ -30,7 +30,7 @@ pub(super) const HELP_CATEGORIES: [(&str, &str); 6] = [
         "Inspect jobs",
         "ui ls show why logs top stacks metrics results diff experiment tensorboard events",
     ),
-    ("Manage data", "files items mount fileserver secret image"),
+    ("Manage data", "data files items mount fileserver secret image"),
     (
         "Administer the cluster",
         "node pool machine queue workspace user service share reserve reservation scheduler \

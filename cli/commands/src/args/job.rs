@@ -106,6 +106,10 @@ pub struct FieldFlags {
     /// a path under the working directory; repeatable
     #[arg(long, value_name = "OUTPUT", value_delimiter = ',')]
     pub outputs: Vec<String>,
+    /// Read NAME[@VERSION][/PATH] from `yard data put` as the directory `$YARD_INPUT_<ID>`; the
+    /// default ID is the name; repeatable
+    #[arg(long, value_name = "[ID=]NAME")]
+    pub data: Vec<String>,
     /// Set an environment variable to a secret from `yard secret set`, e.g. HF_TOKEN=hub; without
     /// =SECRET, pass the variable's value from your shell, encrypted; repeatable
     #[arg(long, value_name = "VARIABLE[=SECRET]")]
@@ -169,6 +173,7 @@ impl JobSourceArgs {
             image: fields.image,
             env: fields.env,
             outputs: fields.outputs,
+            data: fields.data,
             secret: fields.secret,
             hold: fields.hold,
         };

@@ -8,6 +8,7 @@
 
 mod admin;
 mod daemon;
+mod data;
 mod deploy;
 mod fast_path;
 mod files;
@@ -31,6 +32,7 @@ mod users;
 
 pub use admin::*;
 pub use daemon::*;
+pub use data::*;
 pub use deploy::*;
 pub use files::*;
 pub use history::*;
@@ -138,6 +140,9 @@ pub enum Command {
     /// List, download, upload and follow files of jobs and volumes
     #[command(subcommand)]
     Files(FilesCommand),
+    /// Store datasets and models in the cluster under a name, and show your storage usage
+    #[command(subcommand)]
+    Data(DataCommand),
     /// Show the CPU, memory, GPU, disk and network usage of running jobs
     Top(TopArgs),
     /// Show what every rank of a job is doing, with equal stacks folded
@@ -198,7 +203,7 @@ pub enum Command {
     Budget(BudgetCommand),
     /// Show who changed what in the cluster
     Audit(AuditArgs),
-    /// Delete finished jobs, with their logs, outputs and metrics
+    /// Delete finished jobs, with their logs, outputs, checkpoints and metrics
     Rm(JobSelectionArgs),
     /// List, inspect, drain, invite and remove nodes
     #[command(subcommand)]

@@ -54,6 +54,10 @@ pub struct QueueRulesArgs {
     /// --time-limit-max [recommended: 2h]
     #[arg(long, value_name = "DURATION", value_parser = parse_duration_limit)]
     pub prepare_max: Option<DurationLimit>,
+    /// How long the outputs and managed checkpoints of new jobs are stored, unless a job sets that
+    /// itself [default: unlimited, until `yard rm`]
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration_limit)]
+    pub keep_default: Option<DurationLimit>,
     /// When jobs are preemptible even if they opt out; with `always`, they use up no guarantee
     /// [recommended: beyond-guarantee]
     #[arg(long, value_name = "WHEN", value_parser = ["never", "beyond-guarantee", "always"])]

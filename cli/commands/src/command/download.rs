@@ -7,7 +7,7 @@ use crate::session::Session;
 use std::path::{Path, PathBuf};
 use yard_common::checkpoint_name::CheckpointName;
 use yard_common::spec::JobSpec;
-use yard_common::spec::storage::{Output, Outputs};
+use yard_common::spec::storage::Output;
 use yard_common::spec::text::AnyPath;
 use yard_sdk::draft::PreparedJob;
 use yard_sdk::error::ErrorKind;
@@ -36,7 +36,7 @@ pub(super) async fn get(session: &Session, args: &FilesGetArgs) -> Result<u8, Fa
 /// Rejects `--fetch` if the job has neither outputs nor managed checkpoints, or if the download
 /// could overwrite files.
 pub(super) fn check_fetch_flag(prepared: &PreparedJob, destination: &Path) -> Result<(), Failure> {
-    let Outputs(outputs) = &prepared.spec.outputs;
+    let outputs = &prepared.spec.outputs.0;
     let has_checkpoint = names_checkpoint(&prepared.spec, CheckpointName::NEWEST);
     if outputs.is_empty() && !has_checkpoint {
         let hint = "add outputs: [model] to the job file, and have the job write into \

@@ -79,7 +79,7 @@ pub(super) async fn drain(session: &Session, args: &DrainArgs) -> Result<(), Fai
     // Check last, so that the warning includes the files of the jobs that `--wait` waited for.
     for node in args.nodes.iter().filter(|_| args.gpu.is_none()) {
         let advice =
-            "Before you remove the node, download them with `yard files get` or `yard logs`";
+            "`yard node rm` moves them to the coordinators, if the node's agent is still running";
         for warning in sole_copy_warnings(session, node, advice).await {
             print_message(&format!("warning: {warning}"));
         }

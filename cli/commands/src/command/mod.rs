@@ -3,6 +3,7 @@
 mod cluster;
 mod config;
 mod credentials;
+mod data;
 mod deploy;
 mod diff;
 mod download;
@@ -192,6 +193,7 @@ async fn run_on_cluster(
         Command::Rm(args) => remove::rm(session, args).await,
         Command::Logs(args) => logs::logs(session, args).await,
         Command::Files(command) => files::files(session, command).await,
+        Command::Data(command) => data::data(session, command).await,
         Command::Stacks(args) => stacks::stacks(session, args).await,
         Command::Top(args) => top::top(session, args).await,
         Command::Exec(args) => exec::exec(session, args).await,

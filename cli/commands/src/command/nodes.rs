@@ -2,15 +2,21 @@
 
 use super::{drain, file_servers, setup};
 use crate::args::{NodeCommand, NodeOrder};
-use crate::failure::Failure;
+use crate::download_progress::show_progress_line;
+use crate::failure::{Failure, exit};
 use crate::input::confirm;
 use crate::output::{print_message, print_warnings};
 use crate::session::{Session, fetch_all_pages};
 use std::io::{self, IsTerminal};
-use yard_client::{Client, ClientError};
-use yard_present::view;
+use std::time::{Duration, Instant};
+use yard_client::{Client, ClientError, UNIMPLEMENTED};
+use yard_common::ErrorCode;
+use yard_present::{text, view};
 use yard_proto::v1;
 use yard_sdk::pages::Rows;
+
+/// The time between two checks of whether a node has moved its files.
+const EVACUATION_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Runs a subcommand of `yard node`.
 pub(crate) async fn node(session: &Session, command: &NodeCommand) -> Result<u8, Failure> {
@@ -58,8 +64,9 @@ pub(crate) async fn node(session: &Session, command: &NodeCommand) -> Result<u8,
                 print_message(&format!("{node}: confirmed dead"));
             }
         }
-        NodeCommand::Rm { nodes, yes } => {
+        NodeCommand::Rm { nodes, yes, force } => {
             for node in nodes {
+                move_files(session, node, *force).await?;
                 remove(session, node, *yes).await?;
             }
         }
@@ -74,6 +81,60 @@ pub(crate) async fn node(session: &Session, command: &NodeCommand) -> Result<u8,
         }
     }
     Ok(0)
+}
+
+/// Moves the files of a node that is about to be removed. Does nothing if the node does not
+/// respond, or if its removal will be refused.
+async fn move_files(session: &Session, name: &str, is_forced: bool) -> Result<(), Failure> {
+    let response = session.client.node(v1::GetNodeRequest { node: name.into() }).await?;
+    let (node, now) = (response.node.unwrap_or_default(), response.now.unwrap_or_default());
+    let is_drained = node.drain.as_ref().is_some_and(|drain| drain.at_cluster_ms <= now.cluster_ms);
+    if !is_drained || !node.shares.is_empty() || node.state() != v1::NodeState::Up {
+        return Ok(());
+    }
+    // A node stays `Up` for a few seconds after its agent has stopped.
+    let status = v1::ReplicationStatusRequest { node: name.into() };
+    if !session.client.replication_status(status).await?.is_confirmed_by_node {
+        return Ok(());
+    }
+    let result = evacuate(session, name).await;
+    show_progress_line("");
+    let problem = match result {
+        Ok(problem) => problem,
+        // The cluster cannot move files before its upgrade is complete.
+        Err(ClientError::Refused(refusal))
+            if refusal.status == UNIMPLEMENTED
+                || refusal.error_code() == Some(ErrorCode::FeatureLevelTooLow) =>
+        {
+            return Ok(());
+        }
+        Err(error @ (ClientError::Denied(_) | ClientError::Refused(_))) if !is_forced => {
+            return Err(error.into());
+        }
+        Err(error) => error.to_string(),
+    };
+    let message = format!("cannot move all files of {name}: {problem}");
+    if !problem.is_empty() && !is_forced {
+        let fix = "correct that, and repeat the command; to lose those files, add --force";
+        return Err(Failure::new(exit::FAILED, message, fix));
+    } else if !problem.is_empty() {
+        print_message(&format!("warning: {message}"));
+    }
+    Ok(())
+}
+
+/// Waits until a node has copied its files. Returns why some have no copy, or an empty text.
+async fn evacuate(session: &Session, node: &str) -> Result<String, ClientError> {
+    let started_at = Instant::now();
+    loop {
+        let response = session.client.call(v1::EvacuateNodeRequest { node: node.into() }).await?;
+        if response.is_finished {
+            return Ok(response.problem);
+        }
+        let elapsed = text::duration(started_at.elapsed().as_secs() * 1_000);
+        show_progress_line(&format!("{node}: moving its files to the coordinators ({elapsed})"));
+        tokio::time::sleep(EVACUATION_POLL_INTERVAL).await;
+    }
 }
 
 async fn remove(session: &Session, node: &str, skip_confirmation: bool) -> Result<(), Failure> {

@@ -11,7 +11,7 @@ use yard_present::view;
 use yard_proto::v1;
 
 /// How long to wait for nodes that are still collecting the files of a finished job.
-const COLLECTION_TIMEOUT: Duration = Duration::from_secs(10);
+pub(super) const COLLECTION_TIMEOUT: Duration = Duration::from_secs(10);
 /// The additional time that is allowed for the requests to the coordinators.
 const REQUESTS_TIMEOUT: Duration = Duration::from_secs(10);
 

@@ -1,5 +1,6 @@
 //! `yard rm`: removes finished jobs, with the logs and outputs that the cluster stores for them.
 
+use super::output_warnings::COLLECTION_TIMEOUT;
 use crate::args::JobSelectionArgs;
 use crate::failure::{Failure, exit};
 use crate::input::{JOBS_WITHOUT_CONFIRMATION_MAX, confirm};
@@ -8,11 +9,12 @@ use crate::session::Session;
 use yard_present::text;
 use yard_present::view::state::has_ended;
 use yard_proto::v1;
+use yard_sdk::inspect;
 use yard_sdk::remove::JobToRemove;
 use yard_sdk::select::{SelectedJob, resolve};
 
 /// The question to confirm before `jobs` are removed; `None` if they are few and have no stored
-/// outputs.
+/// outputs, checkpoint or undeclared files.
 fn confirmation_question(jobs: &[JobToRemove]) -> Option<String> {
     let jobs_with_outputs: Vec<&JobToRemove> =
         jobs.iter().filter(|job| !job.stored_outputs.is_empty()).collect();
@@ -60,7 +62,7 @@ pub(crate) async fn rm(session: &Session, args: &JobSelectionArgs) -> Result<u8,
         Ok(())
     };
     for selected in &selected_jobs {
-        match fetch_finished_job(session, selected).await {
+        match fetch_finished_job(session, selected, !args.yes).await {
             Ok(job) => jobs.push(job),
             Err(failure) => report_or_return_failure(failure, selected)?,
         }
@@ -82,6 +84,7 @@ pub(crate) async fn rm(session: &Session, args: &JobSelectionArgs) -> Result<u8,
 async fn fetch_finished_job(
     session: &Session,
     selected: &SelectedJob,
+    lists_undeclared_files: bool,
 ) -> Result<JobToRemove, Failure> {
     let command_name = "rm";
     let job_id = selected.whole_job_id(command_name)?;
@@ -103,7 +106,12 @@ async fn fetch_finished_job(
             "note: a search that extends job {job_id} also loses the files of job {job_id}'s trials"
         ));
     }
-    Ok(JobToRemove::new(&job, &response.spec))
+    let mut job_to_remove = JobToRemove::new(&job, &response.spec);
+    if lists_undeclared_files {
+        let outputs = inspect::outputs(session, &job, &response.spec, COLLECTION_TIMEOUT).await;
+        job_to_remove.add_undeclared_files(&outputs);
+    }
+    Ok(job_to_remove)
 }
 
 fn report_removal(job: &JobToRemove, response: &v1::RemoveJobResponse) {

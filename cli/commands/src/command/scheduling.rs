@@ -72,6 +72,7 @@ pub(super) fn rules_from_flags(queue_args: &QueueArgs) -> Option<v1::QueueRules>
     let rules = v1::QueueRules {
         stop_max: args.stop_max,
         prepare_max: args.prepare_max,
+        keep_default: args.keep_default,
         force_preemptible: forced_preemption.into(),
         restrict_owners: args.restrict_owners,
         charge_largest_share: args.charge_largest_share,

@@ -17,5 +17,5 @@ test_job() {
   yard why "$job" 2>&1 || true
   yard cancel "$job" >/dev/null 2>&1 || true
   yard wait "$job" --timeout 5s >/dev/null 2>&1 || true
-  yard rm "$job" >/dev/null 2>&1 || true
+  yard rm "$job" --yes >/dev/null 2>&1 || true
 }

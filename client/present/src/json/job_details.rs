@@ -140,11 +140,13 @@ pub struct JobOutput {
     pub size_bytes: u64,
     /// The number of files.
     pub files: u32,
-    /// When the node deletes the files.
+    /// Whether the node has the files, and responds.
+    pub is_on_node: bool,
+    /// When the node deletes the files; null if it keeps them, or does not have them.
     pub node_until_wall_ms: Option<u64>,
     /// The number of coordinators that have a copy.
     pub copies: u32,
-    /// When the coordinators delete their copies.
+    /// When the coordinators delete their copies; null if they keep them, or have none.
     pub copies_until_wall_ms: Option<u64>,
     /// Why the node could not be queried; otherwise empty.
     pub problem: String,
@@ -165,7 +167,8 @@ impl From<&v1::JobOutput> for JobOutput {
             attempt: output.attempt,
             size_bytes: output.size_bytes,
             files: output.files,
-            node_until_wall_ms: output.node_until_wall_ms,
+            is_on_node: output.node_until_wall_ms.is_some(),
+            node_until_wall_ms: output.node_until_wall_ms.filter(|wall_ms| *wall_ms < u64::MAX),
             copies: output.copies,
             copies_until_wall_ms: output.copies_until_wall_ms,
             problem: output.problem.clone(),

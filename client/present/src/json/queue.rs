@@ -144,6 +144,8 @@ pub struct QueueRules {
     pub stop_max_ms: Option<u64>,
     /// The limit on a job's `prepare_timeout`, which is capped in the same way; null for none.
     pub prepare_max_ms: Option<u64>,
+    /// How long outputs and managed checkpoints are stored by default; null for no limit.
+    pub keep_default_ms: Option<u64>,
     /// When jobs cannot opt out of preemption: `never`, `beyond-guarantee` or `always`.
     pub force_preemptible: &'static str,
     /// Whether owners are kept from undoing an operator's changes, and from delaying other jobs.
@@ -167,6 +169,7 @@ impl From<&v1::QueueRules> for QueueRules {
         Self {
             stop_max_ms: rules.stop_max.and_then(|limit| limit.limit_ms),
             prepare_max_ms: rules.prepare_max.and_then(|limit| limit.limit_ms),
+            keep_default_ms: rules.keep_default.and_then(|limit| limit.limit_ms),
             force_preemptible: view::queue::forced_preemption_name(rules),
             restrict_owners: rules.restrict_owners(),
             charge_largest_share: rules.charge_largest_share(),

@@ -17,7 +17,8 @@ fn schemas() -> Map<String, Value> {
         Invitation JobDetails MachineDetails MetricPoint NodeDetails NodeImage Plan Pool PoolFinding
         PoolStop Queue Reservation Resubmitted Run Sample Scheduler Secret Service ServiceToken
         Setting SsoLink Stacks Submitted TaskResult TaskRun TrialWithMetrics Usage User
-        VolumeDetails Workspace BucketItem Readiness JobTraining
+        VolumeDetails Workspace BucketItem Readiness JobTraining DataVersion DataUpload DataDownload
+        StorageUsage
     );
     generator.take_definitions(/* apply_transforms */ true)
 }

@@ -37,7 +37,7 @@ pub fn details_item(
     if !job.archived
         && let Ok(spec) = JobSpec::from_json(&response.spec)
     {
-        sections.push_str(&outputs::render(&job, &spec, output_list, now.wall_ms));
+        sections.push_str(&outputs::render(&job, &spec, output_list));
     }
     sections.extend(warnings.iter().map(|warning| format!("warning: {warning}\n")));
     let text =

@@ -25,6 +25,7 @@ pub mod cluster;
 pub mod constraint;
 pub mod constraint_jobs;
 pub mod cost;
+pub mod data;
 pub mod diagnosis;
 pub mod diff;
 pub mod doctor;

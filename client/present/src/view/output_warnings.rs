@@ -5,7 +5,7 @@
 //! whose outputs are unknown, and its `problem` says why. A row's `note` is a problem that occurred
 //! when the node collected the output.
 
-use super::outputs::{location_line, no_copy_reason, until_date_suffix};
+use super::outputs::{expires_wall_ms, location_line, no_copy_reason, until_date_suffix};
 use crate::json::{self, to_value};
 use crate::text;
 use crate::view::state::has_ended;
@@ -51,7 +51,7 @@ pub fn render(job: &v1::Job, spec: &JobSpec, response: &v1::ListOutputsResponse)
                 return format!("warning: output {name}: {}", location_line(row, has_job_ended));
             }
             let node = &row.node;
-            let until = until_date_suffix(row.node_until_wall_ms);
+            let until = until_date_suffix(row);
             format!("note: output {name} is only on node {node}{until}: {}", no_copy_reason(row))
         }));
     }
@@ -189,13 +189,12 @@ fn describe_attempt_files(job: &v1::Job, spec: &JobSpec, rows: &[&v1::JobOutput]
         (false, 0 | 1) => ("the job".into(), format!("{}:{name}", job.id)),
         (false, _) => (format!("attempt {attempt}"), format!("{}:{name}", job.id)),
     };
-    let expires_at =
-        text::timestamp(rows.iter().filter_map(|row| row.node_until_wall_ms).min().unwrap_or(0));
+    let expires_at = rows.iter().filter_map(|row| expires_wall_ms(row)).min().map(text::timestamp);
     let notes = rows.iter().filter(|row| !row.note.is_empty()).take(LISTED_MAX);
     let notes: String = notes.map(|row| format!("\n  on {}: {}", row.node, row.note)).collect();
     if rows.iter().all(|row| row.files == 0) {
-        let suffix =
-            if notes.is_empty() { format!("; they expired at {expires_at}") } else { notes };
+        let expiry = expires_at.map_or(String::new(), |time| format!("; they expired at {time}"));
+        let suffix = if notes.is_empty() { expiry } else { notes };
         return format!("{subject} wrote files that are not in an output{suffix}");
     }
     let mut command = format!("yard files get {}", text::shell_quote(&download_source));
@@ -205,10 +204,13 @@ fn describe_attempt_files(job: &v1::Job, spec: &JobSpec, rows: &[&v1::JobOutput]
     let location = |row: &&v1::JobOutput| {
         if row.evacuated {
             format!("the coordinators (moved from {})", row.node)
+        } else if row.copies > 0 {
+            format!("{} and the coordinators", row.node)
         } else {
             row.node.clone()
         }
     };
+    let expires_at = expires_at.unwrap_or_else(|| "the job is removed".into());
     let nodes = abbreviated_list(rows.iter().map(location).collect(), NOT_TRUNCATED);
     let (written_files, largest_name) = summarize_files(rows);
     let mut fix = misplaced_checkpoints_fix(spec, rows).unwrap_or_else(|| {
@@ -368,8 +370,11 @@ mod tests {
         let kind = v1::FileKind::Directory.into();
         let out_dir =
             v1::FileEntry { name: "out".into(), kind, size_bytes: 5 << 20, ..Default::default() };
-        let undeclared_row =
-            v1::JobOutput { largest: vec![out_dir], ..row("workdir", "n2", (5 << 20) + 9) };
+        let undeclared_row = v1::JobOutput {
+            largest: vec![out_dir],
+            copies: 0,
+            ..row("workdir", "n2", (5 << 20) + 9)
+        };
         let expected = "\
 warning: attempt 1 wrote 5MiB in out/ and 9B in other files, which are not outputs
   kept on n2 until 2027-01-15T08:00:00Z

@@ -1,4 +1,4 @@
-//! The outputs of a job in `yard show`: their size, location, expiry and download command.
+//! The outputs of a job in `yard show`: their size, location and download command.
 //!
 //! A row (`JobOutput`) describes one output on one node. A row without a name stands for a node
 //! whose outputs are unknown.
@@ -8,22 +8,17 @@ use crate::json::{self, to_value};
 use crate::text;
 use crate::view::state::has_ended;
 use serde_json::Value;
-use yard_common::limits::{CODE_BYTES_MAX, CODE_FILES_MAX};
 use yard_common::spec::JobSpec;
 use yard_common::spec::batch::Batch;
 use yard_common::spec::storage::Output;
 use yard_proto::v1;
 
 /// The sections on outputs and undeclared files; empty if the job has neither.
-pub fn render(
-    job: &v1::Job,
-    spec: &JobSpec,
-    response: &v1::ListOutputsResponse,
-    now_wall_ms: u64,
-) -> String {
+pub fn render(job: &v1::Job, spec: &JobSpec, response: &v1::ListOutputsResponse) -> String {
     let width = spec.outputs.0.keys().map(|name| name.as_str().len()).max().unwrap_or(0);
     let mut text = String::new();
     for (name, output) in &spec.outputs.0 {
+        let keep = spec.outputs.keep(name);
         let name = name.as_str();
         // The section `batch` describes these results.
         if spec.has_managed_batch() && name == Batch::RESULTS_OUTPUT {
@@ -34,7 +29,11 @@ pub fn render(
             None => stored_output_lines(job, (name, output), &response.outputs),
         };
         if lines.is_empty() && has_ended(job) {
-            lines.push(missing_output_reason(job, spec, now_wall_ms));
+            let expiry = keep.map(|keep| format!("; it was set to expire after {keep}"));
+            lines.push(format!(
+                "not found on any node or coordinator{}",
+                expiry.unwrap_or_default()
+            ));
         }
         text.extend(lines.iter().map(|line| format!("  {name:width$}  {line}\n")));
     }
@@ -113,21 +112,6 @@ fn stored_output_lines(
     lines
 }
 
-/// Explains why no node has an output of a job that has ended.
-pub fn missing_output_reason(job: &v1::Job, spec: &JobSpec, now_wall_ms: u64) -> String {
-    // Outputs have the same retention period as logs.
-    let retention = spec.logs.keep;
-    match job.ended.map(|ended| ended.wall_ms.saturating_add(retention.ms())) {
-        Some(expires_wall_ms) if job.attempt > 0 && expires_wall_ms <= now_wall_ms => {
-            format!(
-                "deleted: it expired at {} (logs.keep is {retention})",
-                text::timestamp(expires_wall_ms)
-            )
-        }
-        Some(_) | None => "not found on any node or coordinator".into(),
-    }
-}
-
 /// The job's directory below `prefix`, as the nodes name it. `prefix` is the output's `under`
 /// setting.
 fn job_directory(job: &v1::Job, task: Option<u32>, prefix: &str) -> String {
@@ -161,48 +145,38 @@ pub(super) fn location_line(row: &v1::JobOutput, has_ended: bool) -> String {
         count => format!("{count} coordinators"),
     };
     let node = &row.node;
-    let node_until_wall_ms = row.node_until_wall_ms;
-    let node_suffix = until_date_suffix(node_until_wall_ms);
-    let copies_suffix = until_date_suffix(row.copies_until_wall_ms);
-    let location = match (node_until_wall_ms, row.copies) {
+    let until = until_date_suffix(row);
+    let location = match (row.node_until_wall_ms, row.copies) {
         (Some(_), 0) if !has_ended => format!("on {node}; copied when the attempt finishes"),
-        (Some(_), 0) => format!("only on {node}{node_suffix}: {}", no_copy_reason(row)),
-        // The dates are in ISO format, so their texts compare in chronological order.
-        (Some(_), _) if copies_suffix < node_suffix => {
-            format!("on {node}{node_suffix}, and on {coordinators}{copies_suffix}")
-        }
-        // Only the node's expiry date is shown, because only that one is guaranteed: while the node
-        // is up, the coordinators may evict their copies to store newer ones.
-        (Some(_), _) => format!("on {node} and {coordinators}{node_suffix}"),
+        (Some(_), 0) => format!("only on {node}{until}: {}", no_copy_reason(row)),
+        (Some(_), _) => format!("on {node} and {coordinators}{until}"),
         (None, 0) if row.evacuated && row.copy_problem.is_empty() => {
             format!("moved from {node}, but no coordinator that is up has it")
         }
         (None, 0) if row.evacuated => format!("lost with {node}: {}", row.copy_problem),
-        (None, _) if row.evacuated => {
-            format!("on {coordinators}{copies_suffix}, moved from {node}")
-        }
-        (None, _) if row.problem.is_empty() => {
-            format!("deleted from {node}; on {coordinators}{copies_suffix} at the latest")
-        }
-        (None, _) => format!("on {coordinators}{copies_suffix}; {node}: {}", row.problem),
+        (None, _) if row.evacuated => format!("on {coordinators}{until}, moved from {node}"),
+        (None, _) if row.problem.is_empty() => format!("on {coordinators}{until}"),
+        (None, _) => format!("on {coordinators}{until}; {node}: {}", row.problem),
     };
     format!("{} in {files}, {location}", text::bytes(row.size_bytes))
 }
 
-/// The expiry date as a suffix, such as " until 2027-01-15"; empty without a time.
-pub(super) fn until_date_suffix(wall_ms: Option<u64>) -> String {
-    wall_ms.map_or(String::new(), |wall_ms| format!(" until {:.10}", text::timestamp(wall_ms)))
+/// When the last copy of the files expires; `None` if they stay until the job is removed.
+pub fn expires_wall_ms(row: &v1::JobOutput) -> Option<u64> {
+    let copies_until_wall_ms = row.copies_until_wall_ms.or((row.copies > 0).then_some(u64::MAX));
+    row.node_until_wall_ms.max(copies_until_wall_ms).filter(|wall_ms| *wall_ms < u64::MAX)
+}
+
+/// The expiry date as a suffix, such as " until 2027-01-15"; empty if the files do not expire.
+pub(super) fn until_date_suffix(row: &v1::JobOutput) -> String {
+    let suffix = |wall_ms| format!(" until {:.10}", text::timestamp(wall_ms));
+    expires_wall_ms(row).map(suffix).unwrap_or_default()
 }
 
 /// Why no coordinator has a copy of an output.
 pub(super) fn no_copy_reason(row: &v1::JobOutput) -> String {
     if row.evacuation_pending {
         "it is copied to the coordinators before its pool removes the node".into()
-    } else if row.size_bytes > CODE_BYTES_MAX {
-        // Output copies are stored as bundles, and have the same size limits as job code.
-        format!("outputs over {} are not copied to coordinators", text::bytes(CODE_BYTES_MAX))
-    } else if row.files as usize > CODE_FILES_MAX {
-        format!("outputs with over {CODE_FILES_MAX} files are not copied to coordinators")
     } else if row.copy_problem.is_empty() {
         "no coordinator that is up has a copy".into()
     } else {
@@ -219,14 +193,10 @@ pub fn json_value(job: &v1::Job, spec_json: &str, response: &v1::ListOutputsResp
 mod tests {
     use super::*;
 
-    /// A time on 2027-01-15.
-    const EXPIRES_WALL_MS: Option<u64> = Some(1_800_000_000_000);
-
     fn output_row(name: &str, size_bytes: u64, copies: u32) -> v1::JobOutput {
         let name = name.into();
         let node = "n3".into();
-        let copies_until_wall_ms = EXPIRES_WALL_MS.filter(|_| copies > 0);
-        let node_until_wall_ms = EXPIRES_WALL_MS;
+        let node_until_wall_ms = Some(u64::MAX);
         v1::JobOutput {
             name,
             node,
@@ -234,7 +204,6 @@ mod tests {
             files: 2,
             copies,
             node_until_wall_ms,
-            copies_until_wall_ms,
             ..v1::JobOutput::default()
         }
     }
@@ -247,7 +216,7 @@ mod tests {
             v1::JobOutput { problem: "the node was removed".into(), ..output_row("", 0, 0) };
         let response =
             v1::ListOutputsResponse { outputs: vec![removed_node_row; 5], ..Default::default() };
-        let text = render(&job, &spec, &response, 0);
+        let text = render(&job, &spec, &response);
         assert!(text.contains("status on n3 unknown: the node was removed"), "{text}");
         assert!(text.contains("status unknown on 2 more nodes"), "{text}");
     }
@@ -262,33 +231,30 @@ mod tests {
         let state = v1::JobState::Succeeded.into();
         let ended = Some(v1::Stamp::default());
         let job = v1::Job { state, ended, ..running_job.clone() };
-        let render_outputs = |job, outputs: &[v1::JobOutput], now_wall_ms| {
+        let render_outputs = |job, outputs: &[v1::JobOutput]| {
             let response =
                 v1::ListOutputsResponse { outputs: outputs.into(), ..Default::default() };
-            render(job, &spec, &response, now_wall_ms)
+            render(job, &spec, &response)
         };
         let lost_node_row = v1::JobOutput {
             node_until_wall_ms: None,
+            copies_until_wall_ms: Some(1_800_000_000_000),
             problem: "the node is gone".into(),
             ..output_row("gone", 5 << 20, 1)
         };
-        let model_row = v1::JobOutput {
-            copies_until_wall_ms: Some(1_900_000_000_000),
-            ..output_row("model", 3 << 20, 2)
-        };
+        let model_row = output_row("model", 3 << 20, 2);
         let rows = [output_row("big", 1_200 << 20, 0), lost_node_row, model_row];
         let expected = "
 outputs
-  big    1.1GiB in 2 files, only on n3 until 2027-01-15: outputs over 256MiB are not copied to \
-coordinators
+  big    1.1GiB in 2 files, only on n3: no coordinator that is up has a copy
     yard files get 812:big
   gone   5MiB in 2 files, on 1 coordinator until 2027-01-15; n3: the node is gone
     yard files get 812:gone
-  model  3MiB in 2 files, on n3 and 2 coordinators until 2027-01-15
+  model  3MiB in 2 files, on n3 and 2 coordinators
     yard files get 812:model
   runs   /data/runs/default/_/train-812/runs, the path set in the job
 ";
-        assert_eq!(render_outputs(&job, &rows, 0), expected);
+        assert_eq!(render_outputs(&job, &rows), expected);
         let evacuated_line = |copies, copy_problem: &str| {
             let evacuated = true;
             let copy_problem = copy_problem.into();
@@ -296,25 +262,18 @@ coordinators
             let row = v1::JobOutput { evacuated, copy_problem, node_until_wall_ms: None, ..row };
             location_line(&row, has_ended(&job))
         };
-        assert!(
-            evacuated_line(2, "").ends_with("on 2 coordinators until 2027-01-15, moved from n3")
-        );
+        assert!(evacuated_line(2, "").ends_with("on 2 coordinators, moved from n3"));
         assert!(evacuated_line(0, "no space").ends_with("lost with n3: no space"));
         let unreachable_node_row =
             v1::JobOutput { problem: "it reboots".into(), ..output_row("", 0, 0) };
-        let text = render_outputs(&job, &[unreachable_node_row], 0);
+        let text = render_outputs(&job, &[unreachable_node_row]);
         assert!(text.contains("status on n3 unknown: it reboots"), "{text}");
         assert!(!text.contains("not found"), "{text}");
-        assert!(render_outputs(&job, &[], 0).contains("not found on any node"));
-        let expired_text = render_outputs(&job, &[], 1_800_000_000_000);
-        assert!(
-            expired_text.contains("deleted: it expired at 1970-01-15T00:00:00Z"),
-            "{expired_text}"
-        );
+        assert!(render_outputs(&job, &[]).contains("not found on any node"));
         let spec_without_outputs = JobSpec::from_yaml("command: x").unwrap();
-        assert_eq!(render(&job, &spec_without_outputs, &Default::default(), 0), "");
+        assert_eq!(render(&job, &spec_without_outputs, &Default::default()), "");
         assert!(
-            render_outputs(&running_job, &rows[..1], 0)
+            render_outputs(&running_job, &rows[..1])
                 .contains("on n3; copied when the attempt finishes")
         );
     }

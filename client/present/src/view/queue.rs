@@ -76,6 +76,7 @@ fn rule_lines(rules: &v1::QueueRules, time_limit_max_ms: Option<u64>) -> String 
             "maximum preparation time: {}\n",
             describe_limit(rules.prepare_max, time_limit_max_ms)
         ),
+        format!("default output retention: {}\n", describe_limit(rules.keep_default, None)),
         format!("restrict owners: {}\n", on_off(rules.restrict_owners())),
         format!("charge largest share: {}\n", on_off(rules.charge_largest_share())),
         format!("fractional GPUs: {}\n", on_off(rules.fractional_gpus())),

@@ -142,8 +142,8 @@ pub(super) fn status_lines(
     }
     if let Some(uncopied_outputs) = status.uncopied.as_ref().filter(|affected| affected.jobs > 0) {
         lines.push(format!(
-            "note: no coordinator has a copy of some outputs of {}: they are too large, empty, \
-             evicted or lost. See `yard show JOB`",
+            "note: no coordinator has a copy of some outputs of {}: they are empty, lost, or \
+             not copied yet. See `yard show JOB`",
             describe_affected_secrets_and_jobs(uncopied_outputs)
         ));
     }

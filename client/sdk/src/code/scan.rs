@@ -219,7 +219,10 @@ fn check_limits(root: &Path, selected: &[SelectedEntry]) -> Result<(), Error> {
         text::bytes(total_bytes),
         text::bytes(CODE_BYTES_MAX),
     );
-    let fix = format!("exclude files that the job does not need in {YARDIGNORE}");
+    let fix = format!(
+        "exclude files that the job does not need in {YARDIGNORE}; upload a dataset or a model \
+         with `yard data put NAME PATH`, exclude it too, and pass it with --data NAME"
+    );
     Err(Error::invalid(message, fix))
 }
 

@@ -39,6 +39,7 @@ pub(super) fn apply_flags(draft: &mut Draft, flags: &JobFields) -> Result<(), Er
         draft.set(&format!("env.{name}"), value, "--env");
     }
     flags.outputs.iter().for_each(|output| draft.add_output(output, "--outputs"));
+    flags.data.iter().for_each(|data| draft.add_data(data, "--data"));
     Ok(())
 }
 

@@ -70,6 +70,8 @@ pub struct JobFields {
     pub env: Vec<String>,
     /// Outputs, each as `NAME`, `./PATH` or `NAME=PATH`.
     pub outputs: Vec<String>,
+    /// Named data to read as inputs, each as `NAME` or `ID=NAME`.
+    pub data: Vec<String>,
     /// Secrets, each as `VARIABLE=SECRET`.
     pub secret: Vec<String>,
     /// Whether the job is submitted on hold, so that it does not start until it is released.
@@ -99,6 +101,14 @@ impl JobSource {
     #[must_use]
     pub fn output(mut self, output: impl Into<String>) -> JobSource {
         self.fields.outputs.push(output.into());
+        self
+    }
+
+    /// Adds named data as the input `$YARD_INPUT_<ID>`: `ID=NAME[@VERSION][/PATH]`. The default id
+    /// is the name.
+    #[must_use]
+    pub fn data(mut self, data: impl Into<String>) -> JobSource {
+        self.fields.data.push(data.into());
         self
     }
 

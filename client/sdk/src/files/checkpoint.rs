@@ -143,9 +143,7 @@ impl<'a> Destination<'a> {
         }
         let prepare = || {
             self.discard()?;
-            if self.is_directory {
-                fs::create_dir_all(self.path)?;
-            }
+            self.marker_path.parent().map_or(Ok(()), fs::create_dir_all)?;
             fs::write(&self.marker_path, &marker)
         };
         prepare().map_err(|error| self.error(&error))

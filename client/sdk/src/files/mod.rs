@@ -1,7 +1,8 @@
-//! Locates and downloads the files of jobs and volumes.
+//! Locates and downloads the files of jobs and volumes, and stores named data.
 
 mod batch_results;
 pub mod checkpoint;
+pub(crate) mod data;
 pub mod download;
 mod extra_files;
 mod location;

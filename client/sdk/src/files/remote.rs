@@ -7,18 +7,22 @@ use bytes::Bytes;
 use futures_util::stream::{self, LocalBoxStream};
 use futures_util::{Stream, StreamExt};
 use parking_lot::{Mutex, MutexGuard};
+use std::collections::BTreeMap;
 use yard_common::checkpoint_name::CheckpointName;
 use yard_present::text;
 use yard_proto::v1;
 use yard_runtime::download::{
-    DownloadProgress, FileContent, FileContents, FileRequest, ListingPage, LocatedEntry,
-    RemoteDirectory, RemoteEntryKind, RemoteError, join_relative, locate,
+    DownloadProgress, FileAttributes, FileContent, FileContents, FileRequest, ListingPage,
+    LocatedEntry, RemoteDirectory, RemoteEntry, RemoteEntryKind, RemoteError, join_relative,
+    locate,
 };
 
 /// The entries of an attempt's log directory that hold its outputs and the node's record of them.
 const OUTPUT_ENTRIES_IN_LOG_DIRECTORY: [&str; 2] = ["outputs", ".outputs"];
 /// The path of the root directory, relative to itself.
 const ROOT_PATH: &str = "";
+/// The most entries of a root whose listing is requested only once.
+const SMALL_ROOT_ENTRIES_MAX: u32 = 32;
 
 /// The files of one task of a job.
 #[derive(Debug)]
@@ -46,6 +50,9 @@ pub struct RemoteFiles<'a> {
     /// name that the user gave. [`RemoteFiles::locate`] replaces it with a *pinned* name, which
     /// refers to the same checkpoint even after the job saves a newer one.
     checkpoint_name: Option<Mutex<String>>,
+    /// The whole listing of the root, by the index of the node, if it is small. A download needs it
+    /// several times, and for a small output each call takes as long as the transfer.
+    small_roots: Mutex<BTreeMap<usize, ListingPage>>,
 }
 
 impl<'a> RemoteFiles<'a> {
@@ -65,6 +72,7 @@ impl<'a> RemoteFiles<'a> {
             nodes,
             path,
             checkpoint_name: None,
+            small_roots: Mutex::default(),
         }
     }
 
@@ -137,9 +145,9 @@ impl<'a> RemoteFiles<'a> {
         for node_index in 0..self.nodes.len() {
             let count_max = 2;
             let Ok(page) = self.list_root(node_index, count_max).await else { continue };
-            if let [(entry_name, kind)] = page.entries.as_slice()
-                && entry_name == name
-                && *kind != RemoteEntryKind::Directory
+            if let [entry] = page.entries.as_slice()
+                && entry.name == name
+                && entry.kind != RemoteEntryKind::Directory
             {
                 self.path = name.into();
                 return;
@@ -185,13 +193,15 @@ impl<'a> RemoteFiles<'a> {
         // readable. So a path that its parent's listing does not show may still exist, and is
         // assumed to be a file.
         let location = self.location_on_node(/* node_index */ 0, &self.path);
-        let kind = if is_directory(self.cluster, &location).await? {
-            RemoteEntryKind::Directory
+        let (kind, attributes) = if is_directory(self.cluster, &location).await? {
+            (RemoteEntryKind::Directory, FileAttributes::default())
+        } else if let Ok(located) = locate(self, &self.path).await {
+            (located.kind, located.attributes)
         } else {
-            let listed_kind = locate(self, &self.path).await.map(|located| located.kind);
-            listed_kind.unwrap_or(RemoteEntryKind::File { len: 0, executable: None })
+            (RemoteEntryKind::File { len: 0, executable: None }, FileAttributes::default())
         };
-        Ok(LocatedEntry { path: self.path.clone(), kind, nodes: vec![0], missing: Vec::new() })
+        let path = self.path.clone();
+        Ok(LocatedEntry { path, kind, attributes, nodes: vec![0], missing: Vec::new() })
     }
 
     /// The API's location of `path`, which is relative to the root, on the node with this index.
@@ -203,13 +213,18 @@ impl<'a> RemoteFiles<'a> {
         v1::FilePlace { node, path, ..self.root_location.clone() }
     }
 
+    /// The listing of `path`, if that is a small root that was listed before.
+    fn known_listing(&self, node_index: usize, path: &str) -> Option<ListingPage> {
+        self.small_roots.lock().get(&node_index).filter(|_| path == ROOT_PATH).cloned()
+    }
+
     /// Converts a page of the listing of the directory `path`.
     fn listing_page(&self, path: &str, mut entries: Vec<v1::FileEntry>, more: bool) -> ListingPage {
         if self.root_location.root() == v1::FileRoot::Logs && path.is_empty() {
             // Hide the outputs here: users address them by their own names, not below `logs`.
             entries.retain(|entry| !OUTPUT_ENTRIES_IN_LOG_DIRECTORY.contains(&entry.name.as_str()));
         }
-        ListingPage { entries: entries.into_iter().map(name_and_kind).collect(), more }
+        ListingPage { entries: entries.into_iter().map(remote_entry).collect(), more }
     }
 
     /// Sends the user a note if other nodes have a file at the same path, or could not be checked
@@ -246,8 +261,14 @@ impl RemoteDirectory for RemoteFiles<'_> {
         start_after: &str,
         count_max: u32,
     ) -> Result<ListingPage, Error> {
+        if let Some(mut page) = self.known_listing(node_index, path) {
+            page.entries.retain(|entry| entry.name.as_str() > start_after);
+            return Ok(page);
+        }
+        // A checkpoint's root changes when another checkpoint is pinned.
+        let is_reusable = path == ROOT_PATH && start_after.is_empty() && !self.is_checkpoint();
         let page = Some(v1::Page {
-            size: count_max,
+            size: if is_reusable { count_max.max(SMALL_ROOT_ENTRIES_MAX) } else { count_max },
             after_key: start_after.into(),
             ..v1::Page::default()
         });
@@ -255,7 +276,11 @@ impl RemoteDirectory for RemoteFiles<'_> {
             v1::ListFilesRequest { place: Some(self.location_on_node(node_index, path)), page };
         let response = self.cluster.client.list_files(request).await?;
         let has_more = response.page.is_some_and(|page| !page.next_key.is_empty());
-        Ok(self.listing_page(path, response.entries, has_more))
+        let page = self.listing_page(path, response.entries, has_more);
+        if is_reusable && !has_more && page.entries.len() <= SMALL_ROOT_ENTRIES_MAX as usize {
+            self.small_roots.lock().insert(node_index, page.clone());
+        }
+        Ok(page)
     }
 
     fn read(
@@ -277,6 +302,11 @@ impl RemoteDirectory for RemoteFiles<'_> {
         node_index: usize,
         path: &str,
     ) -> Result<LocalBoxStream<'_, (String, ListingPage)>, Error> {
+        if let Some(page) = self.known_listing(node_index, path)
+            && page.entries.iter().all(|entry| entry.kind != RemoteEntryKind::Directory)
+        {
+            return Ok(stream::iter([(ROOT_PATH.to_string(), page)]).boxed_local());
+        }
         let request = v1::ListTreeRequest { place: Some(self.location_on_node(node_index, path)) };
         let responses = until_error(self.cluster.client.list_tree(request).await?);
         let base_path = path.to_string();
@@ -326,7 +356,7 @@ fn index_and_content(file: v1::FileResult) -> (usize, FileContent) {
     (file.index as usize, content)
 }
 
-fn name_and_kind(entry: v1::FileEntry) -> (String, RemoteEntryKind) {
+fn remote_entry(entry: v1::FileEntry) -> RemoteEntry {
     let kind = match entry.kind() {
         _ if entry.not_utf8 => RemoteEntryKind::NotUtf8,
         v1::FileKind::Directory => RemoteEntryKind::Directory,
@@ -336,7 +366,8 @@ fn name_and_kind(entry: v1::FileEntry) -> (String, RemoteEntryKind) {
         v1::FileKind::Link => RemoteEntryKind::Link(entry.link_target),
         v1::FileKind::Other | v1::FileKind::Unspecified => RemoteEntryKind::Special,
     };
-    (entry.name, kind)
+    let attributes = FileAttributes { mode: entry.mode, modified_wall_ms: entry.modified_wall_ms };
+    RemoteEntry { name: entry.name, kind, attributes }
 }
 
 /// Whether `location` is a directory. Returns false for a file, and for a path that does not exist.

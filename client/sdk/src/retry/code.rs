@@ -79,7 +79,7 @@ fn marker_path() -> PathBuf {
 }
 
 fn check_has_no_rows(spec: &JobSpec, tasks: &[TaskRange]) -> Result<(), Error> {
-    if spec.inputs.values().all(|input| input.path.as_str() != ROWS_DIRECTORY) {
+    if spec.inputs.values().all(|input| input.path_text() != ROWS_DIRECTORY) {
         return Ok(());
     }
     let message = "cannot replace the code: it contains the rows of --rows-per-task";

@@ -53,6 +53,28 @@ impl Draft {
         self.set_node(&format!("outputs.{name}"), node);
     }
 
+    /// Adds named data to the inputs of the job file. `data` is `ID=REFERENCE`, or a reference
+    /// from whose name the id is derived.
+    pub fn add_data(&mut self, data: &str, flag: &str) {
+        self.add_data_with_location(data, flag_location(flag));
+    }
+
+    pub(super) fn add_data_with_location(&mut self, data: &str, location: Location) {
+        let (id, reference) = match data.split_once('=').filter(|(id, _)| !id.contains('/')) {
+            Some((id, reference)) => (id.to_string(), reference),
+            None => (output_name_from_path(data.split(['@', '/']).next().unwrap_or(data)), data),
+        };
+        let existing_input = self.root.get("inputs").and_then(|inputs| inputs.get(&id));
+        if existing_input.is_some_and(|existing| existing.at.origin == location.origin) {
+            let message = format!("two inputs are named {}", escaped_excerpt(&id));
+            let issue = Issue::new(ErrorCode::Conflict, message, "name them: ID=NAME");
+            let problem = issue_to_problem(issue, location, "inputs".into(), escaped_excerpt(data));
+            return self.problems.push(problem);
+        }
+        let node = expand_short_form(&quoted_scalar(reference, &location), "data");
+        self.set_node(&format!("inputs.{id}"), node);
+    }
+
     /// Rewrites `outputs: a` and `outputs: [a, b]` as a mapping.
     pub(super) fn expand_outputs_short_form(&mut self) {
         let Value::Map(fields) = &mut self.root.value else { return };

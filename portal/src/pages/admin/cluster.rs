@@ -213,7 +213,7 @@ fn render_replication(status: &v1::ReplicationStatusResponse) -> Markup {
                 "No coordinator has a copy of some outputs of "
                 // Outputs belong to jobs, so this lists no secrets.
                 (replication::describe_affected_secrets_and_jobs(uncopied))
-                ": they are too large, empty, evicted or lost."
+                ": they are empty, lost, or not copied yet."
             }
         }
     }

@@ -186,6 +186,7 @@ fn render_rules(rules: &v1::QueueRules, settings: &v1::QueueSettings) -> Markup 
         ("Force preemptible", &forced_preemption),
         ("Maximum stop time", &describe_limit(rules.stop_max)),
         ("Maximum preparation time", &describe_limit(rules.prepare_max)),
+        ("Default output retention", &queue::describe_limit(rules.keep_default, None)),
         ("Restrict owners", &on_off(rules.restrict_owners())),
         ("Charge largest share", &on_off(rules.charge_largest_share())),
         ("Fractional GPUs", &on_off(rules.fractional_gpus())),

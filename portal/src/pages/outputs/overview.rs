@@ -89,7 +89,8 @@ impl Overview<'_> {
 
     fn output_row(&self, output: &v1::JobOutput) -> Markup {
         let urls = output_urls(self.frame.job.id, self.query, &output.node, &output.name);
-        let expires_wall_ms = output.node_until_wall_ms.max(output.copies_until_wall_ms);
+        let expires_wall_ms = view::outputs::expires_wall_ms(output);
+        let is_kept = output.node_until_wall_ms.is_some() || output.copies > 0;
         // A row without a name stands for a node whose outputs are unknown.
         let is_known = !output.name.is_empty();
         html! {
@@ -102,7 +103,10 @@ impl Overview<'_> {
                 td { (output.node) }
                 td.num { @if is_known { (output.files) } }
                 td.num { @if is_known { (text::bytes(output.size_bytes)) } }
-                td { @if let Some(wall_ms) = expires_wall_ms { (html::timestamp(wall_ms)) } }
+                td {
+                    @if let Some(wall_ms) = expires_wall_ms { (html::timestamp(wall_ms)) }
+                    @else if output.files > 0 && is_kept { "The job is deleted" }
+                }
                 td.wrap {
                     @for note in [&output.problem, &output.note, &output.copy_problem] {
                         p { (note) }
@@ -131,8 +135,7 @@ impl Overview<'_> {
         if job.ended.is_none() {
             return Some("The job has not stored any files yet.".into());
         }
-        let reason = view::outputs::missing_output_reason(job, spec, self.frame.now().wall_ms);
-        Some(format!("No files ({reason})."))
+        Some("No files (not found on any node or coordinator).".into())
     }
 
     /// The card that lists the outputs that the job file declares with `under` or an absolute

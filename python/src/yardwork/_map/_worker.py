@@ -16,7 +16,6 @@ from .._function import _loader, _pickles, _records
 from ._worker_changes import Changes
 from ._worker_checkpoints import ResultCheckpoints, claim_checkpoint_dir
 
-# Coordinators keep a copy of an output of up to 256 MiB.
 RESULT_BYTES_MAX = 255 << 20
 # An attached file of a retry. It has a byte per item, which is 1 if an earlier job has its result.
 FINISHED_FILE = "map-finished"
