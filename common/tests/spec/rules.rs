@@ -235,8 +235,8 @@ fn equivalent_forms_give_the_same_job() {
 #[test]
 fn only_stored_files_have_an_expiry_which_agents_get_in_the_launch_spec() {
     let job = |fields: &str| JobSpec::from_yaml(&format!("command: x\n{fields}"));
-    let spec = job("outputs: {a: {keep: 7d}, b: {path: b, keep: 1h}}\ncheckpoint: {keep_for: 1d}");
-    let spec = spec.unwrap();
+    let outputs = "outputs: {a: {keep: 7d}, b: {path: b, keep: 1h}}";
+    let spec = job(&format!("{outputs}\ncheckpoint: {{mode: published, keep_for: 1d}}")).unwrap();
     assert_eq!(JobSpec::from_json(&spec.to_json()).ok().as_ref(), Some(&spec));
     assert!(
         spec.to_json().contains(r#""outputs":{"a":{"keep":"7d"},"b":{"path":"b","keep":"1h"}}"#)

@@ -118,9 +118,12 @@ fn add_records_of_other_suites(cluster: &mut TestCluster, level: FeatureLevel) {
         crate::personal_secrets::add_sample_records(cluster);
     }
     if level >= feature::VERIFIED_RESULTS {
+        let holds = current_holds(cluster);
         crate::named_data::add_sample_records(cluster);
         crate::kept_jobs::add_sample_records(cluster);
         crate::copy_wait::add_sample_records(cluster);
+        // The placements' plans have replaced the holds, so restore them.
+        cluster.apply_ok(Actor::Leader, Command::Plan(Plan { holds, ..Plan::default() }));
     }
 }
 

@@ -45,7 +45,7 @@ fn check_spares(state: &State, checker: &mut Checker) {
     let mut recomputed_spares = Vec::new();
     for (id, allocation) in state.allocations.iter() {
         let sizing = state.jobs.get(allocation.job).and_then(|job| job.compiled.sizing);
-        recomputed_expandable.extend(sizing.map(|_| id));
+        recomputed_expandable.extend(sizing.filter(|_| allocation.holds_resources()).map(|_| id));
         let sizing = sizing.unwrap_or_default();
         let spares = allocation.spares();
         // An allocation may exceed its number of spares only while it is stopping: the extra ones

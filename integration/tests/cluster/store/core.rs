@@ -50,7 +50,7 @@ fn a_job_waits_for_space_for_its_output_while_others_use_its_node_as_root() {
     await_text(&hosts, &["why", "cancelled"], wait);
     hosts.yard(&["cancel", "cancelled"]).run_ok();
     let state_of = |hosts: &MultiHostCluster, job: &str| {
-        hosts.yard(&["show", job, "--json"]).run_ok().json()["job"]["state"].clone()
+        hosts.yard(&["show", job, "-o", "json"]).run_ok().json()["state"].clone()
     };
     assert_eq!(state_of(&hosts, "cancelled"), "Cancelled");
     assert_eq!(state_of(&hosts, "first"), "Running");
