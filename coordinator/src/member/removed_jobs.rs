@@ -21,7 +21,7 @@ use yard_common::id::JobId;
 use yard_common::limits::CONFIG_FILE_BYTES_MAX;
 use yard_common::limits::FINISHED_JOB_RETENTION_MS;
 use yard_coordinator_files::backup::format_job_list;
-use yard_coordinator_files::bundles::{CopyLabel, NAMED_DATA_JOB};
+use yard_coordinator_files::bundles::CopyLabel;
 use yard_runtime::files::{self, FileError};
 
 /// The longest time between two scans of all copies, even if no job was removed.
@@ -132,8 +132,7 @@ async fn delete_copies_of_removed_jobs(
     let shared_retained_jobs = Arc::clone(&retained_jobs);
     // A lost job is not deleted, and is added to `retained_jobs` as a side effect.
     let should_delete = move |job: JobId, is_expired: bool| {
-        let is_absent =
-            job != NAMED_DATA_JOB && job < state.jobs.next_id() && !state.jobs.contains(job);
+        let is_absent = job < state.jobs.next_id() && !state.jobs.contains(job);
         if is_absent && !is_expired && lost_jobs.contains(job) {
             shared_retained_jobs.lock().insert(job);
             return false;

@@ -32,7 +32,7 @@ use yard_runtime::digest::Hash;
 use yard_runtime::digest::{from_hex, hex};
 
 /// Stands for the job in the labels of named data. No job has this id.
-pub const NAMED_DATA_JOB: JobId = JobId(0);
+pub const NAMED_DATA_JOB: JobId = JobId(u64::MAX);
 /// The first and last bytes of every bundle. The last digits are the format version.
 const MAGIC: u64 = u64::from_le_bytes(*b"ydpack01");
 /// The size of the last-use record: the magic number, a time and a CRC-32.

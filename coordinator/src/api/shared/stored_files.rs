@@ -165,7 +165,7 @@ impl Api {
         &self,
         label: &CopyLabel,
     ) -> Result<(PrincipalId, Option<u32>), Refusal> {
-        if label.name.is_empty() || label.name.len() > NAME_BYTES_MAX || label.is_data() {
+        if label.name.is_empty() || label.name.len() > NAME_BYTES_MAX {
             return Err(Refusal::invalid("name", "not a valid output name"));
         }
         // An old attempt may have left the attempt history.

@@ -175,7 +175,8 @@ fn a_changed_tenth_is_all_that_crosses_each_link_and_any_coordinator_may_be_lost
     fs::create_dir(&source).unwrap();
     let write = |mib: u32| {
         let script = format!(
-            "head -c {mib}M /dev/urandom | dd of=w bs=1M conv=notrunc status=none; cksum -a blake2b w >sums"
+            "head -c {mib}M /dev/urandom | dd of=w bs=1M conv=notrunc status=none; \
+             cksum -a blake2b w >sums"
         );
         assert!(
             Command::new("sh")
@@ -217,9 +218,8 @@ fn named_data_and_large_outputs_are_restored_from_a_backup_and_from_a_directory(
         cluster.kill(COORDINATOR);
         fs::rename(&data_dir, path(&format!("former{round}"))).unwrap();
         let directory = data_dir.display().to_string();
-        cluster
-            .yard(&["coordinator", "restore", &path(source), "--folder", &directory, "--yes"])
-            .run_ok();
+        let flags = ["--folder", &directory, "--address", &cluster.port.address(), "--yes"];
+        cluster.yard(&[&["coordinator", "restore", &path(source)], &flags[..]].concat()).run_ok();
         cluster.start_stopped_daemons();
         cluster.yard(&["data", "get", "best", &path(&format!("got{round}"))]).run_ok();
         assert_sums_match(&cluster.home.path(&format!("got{round}")));

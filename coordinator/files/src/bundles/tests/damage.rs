@@ -9,7 +9,7 @@ use crate::bundles::format::{self, DATA_OFFSET};
 /// The id of the job whose output is copied.
 const JOB: u64 = 1;
 // Values for the last argument of `open_output_store`: the space for evacuated copies.
-const NO_EVACUATION_SPACE: u64 = 0;
+const UNLIMITED_BYTES: u64 = u64::MAX;
 const EVACUATION_SPACE_BYTES: u64 = 1 << 20;
 // Values for the last argument of `store_copy`: only an evacuated copy is given an expiry time.
 const ORDINARY_COPY: Option<u64> = None;
@@ -112,13 +112,13 @@ async fn scrub_detects_a_damaged_copy() {
     // is the output's name in the table of contents.
     for (text, has_checksums) in [("weights", true), ("weights", false), ("model", true)] {
         let disk = MemoryDisk::default();
-        store_copy(&open_output_store(&disk, NO_EVACUATION_SPACE), JOB, "weights", ORDINARY_COPY)
+        store_copy(&open_output_store(&disk, UNLIMITED_BYTES), JOB, "weights", ORDINARY_COPY)
             .await
             .unwrap();
         if !has_checksums {
             strip_checksums(&disk);
         }
-        let store = open_output_store(&disk, NO_EVACUATION_SPACE);
+        let store = open_output_store(&disk, UNLIMITED_BYTES);
         // The scrub never returns, so run it until a timeout.
         let scrub = || tokio::time::timeout(Duration::from_secs(120), store.scrub());
         scrub().await.unwrap_err();
@@ -141,12 +141,12 @@ async fn damaged_copy_stays_listed_across_restarts_until_replaced_or_removed() {
     for (case_index, apply_damage) in damage_kinds.into_iter().enumerate() {
         for should_replace in [true, false] {
             let disk = MemoryDisk::default();
-            let store = open_output_store(&disk, NO_EVACUATION_SPACE);
+            let store = open_output_store(&disk, UNLIMITED_BYTES);
             store_copy(&store, JOB, "weights", ORDINARY_COPY).await.unwrap();
             apply_damage(&disk);
             let files_before_verification = disk.file_names();
             assert!(!store.verify_copy(copy_label(JOB)).await.unwrap(), "case {case_index}");
-            let store = open_output_store(&disk, NO_EVACUATION_SPACE);
+            let store = open_output_store(&disk, UNLIMITED_BYTES);
             assert_eq!(
                 store.damaged_copies().await.unwrap(),
                 [copy_label(JOB)],
@@ -163,7 +163,7 @@ async fn damaged_copy_stays_listed_across_restarts_until_replaced_or_removed() {
                 store.remove_copies_if(|_, _| true).await.unwrap()
             }
             assert!(
-                open_output_store(&disk, NO_EVACUATION_SPACE)
+                open_output_store(&disk, UNLIMITED_BYTES)
                     .damaged_copies()
                     .await
                     .unwrap()
@@ -178,12 +178,12 @@ async fn damaged_copy_stays_listed_across_restarts_until_replaced_or_removed() {
 #[tokio::test]
 async fn unidentifiable_copy_stays_on_the_disk_until_it_expires() {
     let disk = MemoryDisk::default();
-    store_copy(&open_output_store(&disk, NO_EVACUATION_SPACE), JOB, "weights", ORDINARY_COPY)
+    store_copy(&open_output_store(&disk, UNLIMITED_BYTES), JOB, "weights", ORDINARY_COPY)
         .await
         .unwrap();
     // `model` is the output's name in the table of contents, which identifies the copy.
     corrupt(&disk, "model");
-    let store = open_output_store(&disk, NO_EVACUATION_SPACE);
+    let store = open_output_store(&disk, UNLIMITED_BYTES);
     store.remove_expired_copies().await.unwrap();
     assert_eq!((jobs_with_copies(&store).await, disk.file_names().len()), (vec![], 1));
     store.with_index(|index, _| index.remove_expired(u64::MAX)).unwrap();
