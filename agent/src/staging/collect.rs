@@ -3,9 +3,7 @@
 //! copying.
 
 use super::{Stage, StageFuture, StagedAssignment};
-use crate::limits::{
-    FINISHED_JOB_RETENTION_MS, OUTPUT_NOTE_BYTES_MAX,
-};
+use crate::limits::{FINISHED_JOB_RETENTION_MS, OUTPUT_NOTE_BYTES_MAX};
 use crate::output_verifier::{INTERRUPTED_OUTPUT_NOTE, LockedOutputs};
 use crate::uncopied_outputs::AttemptKey;
 use std::path::Path;
@@ -205,8 +203,11 @@ fn warnings_for_failure(collection_plan: &CollectionPlan, error: &io::Error) -> 
 
 /// A new record for an attempt that has just finished, without collection errors or copies.
 pub(super) fn new_record(staged: &StagedAssignment) -> OutputRecord {
-    let to_output =
-        |spec: &OutputSpec| DeclaredOutput { name: spec.id.to_string(), expires_at_wall_ms: spec.keep_ms.map(|keep_ms| wall_ms().saturating_add(keep_ms)), ..Default::default() };
+    let to_output = |spec: &OutputSpec| DeclaredOutput {
+        name: spec.id.to_string(),
+        expires_at_wall_ms: spec.keep_ms.map(|keep_ms| wall_ms().saturating_add(keep_ms)),
+        ..Default::default()
+    };
     OutputRecord {
         kept_until_wall_ms: wall_ms()
             .saturating_add(staged.launch.logs.retention_ms.min(FINISHED_JOB_RETENTION_MS)),

@@ -217,10 +217,10 @@ fn pyxis_options_run_a_step_in_an_image_as_root() {
     let mounts = "--container-mounts=.:/opt,.:/dev/shm,/tmp:/tmp";
     let command = format!("srun --container-image={image} {mounts} ls /dev/shm/here /opt/here");
     assert_eq!(user.run_script(&command), "/dev/shm/here\n/opt/here");
-    let step = format!("srun --container-image={image} sh -c 'mkdir ~/runs; echo w > ~/runs/w'");
+    let step = format!("srun --container-image={image} sh -c 'mkdir /runs; echo w > /runs/w'");
     user.run_script(&step);
-    user.cluster.yard(&["wait", "last"]).run_ok().assert_stderr_has(&["2B in /root/"]);
-    let kept = user.cluster.yard(&["files", "cat", "last:workdir/_image_root/runs/w"]).run_ok();
+    user.cluster.yard(&["wait", "last"]).run_ok().assert_stderr_has(&["2B in /runs/"]);
+    let kept = user.cluster.yard(&["files", "cat", "last:workdir/_image_runs/w"]).run_ok();
     assert_eq!(kept.stdout, "w\n");
 }
 

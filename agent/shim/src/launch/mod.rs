@@ -52,7 +52,7 @@ pub(crate) use library_cache::CACHE_VARIABLES;
 pub(crate) use mpi::MpiBootstrapProtocol;
 pub(crate) use offer::GangOffer;
 pub(crate) use port::ReservedPort;
-pub(crate) use sandbox::Sandbox;
+pub(crate) use sandbox::{PRIVATE_TMPDIR, Sandbox};
 pub use shim_input::{NodeSettings, ShimInput};
 pub(crate) use step::{StepContainer, image_spec};
 pub(crate) use task::{LogPipe, Process, ShimDuty, TaskLaunch, c_string};

@@ -11,7 +11,6 @@ use super::open_mpi::PmixCompatibleOpenMpi;
 use super::port::ReservedPort;
 use super::shim_input::ShimInput;
 use crate::checkpoints::Storage;
-use crate::prepare::PRIVATE_TMPDIR;
 use std::ffi::{CString, OsString};
 use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
@@ -29,6 +28,10 @@ use yard_common::node_event::NodeEvent;
 use yard_core::launch::{InterpreterKind, LaunchSpec, Program, Script, StartMode};
 use yard_runtime::mask::Masker;
 
+/// The `TMPDIR` of a job with a private `/tmp`. Its files are discarded, whereas those that a job
+/// saves by name in `/tmp` are kept. The path is short, for the sake of socket addresses, and
+/// hidden from `rm -r /tmp/*`.
+pub(crate) const PRIVATE_TMPDIR: &str = "/tmp/.tmp";
 /// The subdirectory of the shim's directory for the job's scripts.
 const SCRIPTS_DIRECTORY: &str = "scripts";
 /// The subdirectory for wrapper programs, which come first on the job's `PATH`.

@@ -43,7 +43,6 @@ mod wrappers;
 pub(crate) use image::build_job_step_root_fs_request;
 pub use namespaces::can_create_job_mount_namespace;
 pub(crate) use path_outputs::discard_needless_collection_plan;
-pub(crate) use scratch::PRIVATE_TMPDIR;
 
 use crate::launch::{Process, Sandbox, ShimInput};
 use crate::limits::JOB_DIRECTORY_TIMEOUT_MS;

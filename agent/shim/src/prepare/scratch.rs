@@ -3,7 +3,7 @@
 //! the job cannot replace a path in it that root creates or mounts.
 
 use super::{FinishedAssignment, Step};
-use crate::launch::Sandbox;
+use crate::launch::{PRIVATE_TMPDIR, Sandbox};
 use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::{fs, io};
@@ -14,10 +14,6 @@ use yard_agent_data::outputs::{COLLECTION_PLAN_FILE, RETAINED_SCRATCH_DIRECTORY}
 
 /// How many times to try creating a directory whose parent is removed concurrently.
 const CREATE_TRIES_MAX: u32 = 100;
-/// The `TMPDIR` of a job with a private `/tmp`. Its files are discarded, whereas those that a job
-/// saves by name in `/tmp` are kept. The path is short, for the sake of socket addresses, and
-/// hidden from `rm -r /tmp/*`.
-pub(crate) const PRIVATE_TMPDIR: &str = "/tmp/.tmp";
 
 pub(super) struct CreateScratch;
 

@@ -3,8 +3,9 @@
 
 use super::namespaces::TEMP_DIRECTORIES;
 use super::path_outputs::path_in_image;
-use super::scratch::PRIVATE_TMPDIR;
-use crate::launch::{CACHE_VARIABLES, CHECKPOINT_REQUEST_FILES, LOCAL_STORE_DIR, Sandbox};
+use crate::launch::{
+    CACHE_VARIABLES, CHECKPOINT_REQUEST_FILES, LOCAL_STORE_DIR, PRIVATE_TMPDIR, Sandbox,
+};
 use std::path::Path;
 use yard_agent_base::shim_dir::JOB_INPUTS_DIR;
 use yard_agent_data::outputs::{BaseDirectory, OtherDirectory, PathInBase};

@@ -2,7 +2,7 @@
 //! VM with them. Only the VM knows which shares its image or its setup has mounted.
 
 use super::{Step, StepProgram};
-use crate::launch::Sandbox;
+use crate::launch::{Process, Sandbox};
 use crate::limits::JOB_DIRECTORY_TIMEOUT_MS;
 use std::path::Path;
 use yard_agent_base::prepare_error::{EXIT_JOB_ERROR, PrepareError};
@@ -58,8 +58,10 @@ impl Step for CheckResultPaths {
         for (field, path) in &paths {
             argv.extend([field, path.to_str().unwrap_or_default()]);
         }
+        // The ranks' working directory may not exist yet.
+        let workdir = Some(c"/".into());
         Ok(Some(StepProgram {
-            process: sandbox.process_outside_image(&argv)?,
+            process: Process { workdir, ..sandbox.process_outside_image(&argv)? },
             name: "the check of the paths for results",
             timeout_ms: JOB_DIRECTORY_TIMEOUT_MS,
             timeout_message: format!(

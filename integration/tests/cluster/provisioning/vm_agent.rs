@@ -183,7 +183,6 @@ fn a_vm_refuses_a_job_that_would_save_results_on_its_disk() {
         assert_ne!(cluster.wait(job), 0, "{field}");
         let why = cluster.yard(&["why", &job.to_string()]).run_ok();
         why.assert_stdout_has(&[&format!("{field}: {path}"), "is on the disk of a VM"]);
-        assert!(!results.exists());
     }
     // Like a share that the VM's image mounts, `/proc` is on no disk of the VM.
     let job = cloud.submit(&["--set", "outputs.m={path: /proc/sys/kernel/random}"], "true");

@@ -56,11 +56,11 @@ fn add_isolating_node(cluster: &Cluster) -> (RunningCommand, TempDir) {
 }
 
 fn assert_files_next_to_an_output_are_kept(cluster: &Cluster, fields: &str) {
-    let script = "cd $YARD_OUTPUT_M; echo 1 > a; mkdir ${PWD}_merged ${PWD}_empty ${PWD}_n
-        echo w > ${PWD}_merged/w; rmdir $YARD_OUTPUT_N; ln -s /etc $YARD_OUTPUT_N
+    let script = "cd $YARD_OUTPUT_M; echo 1 > a; mkdir ${PWD}_merged ${PWD}_empty
+        echo w > ${PWD}_merged/w; rmdir $YARD_OUTPUT_O; ln -s /etc $YARD_OUTPUT_O
         echo > ../workdir";
-    let result = run(cluster, &format!("{fields}\noutputs: [m, n]"), script);
-    result.assert_stderr_has(&["2B in $YARD_OUTPUT_<NAME>/../m_merged/", "output n: empty"]);
+    let result = run(cluster, &format!("{fields}\noutputs: [m, o]"), script);
+    result.assert_stderr_has(&["2B in $YARD_OUTPUT_<NAME>/../m_merged/", "output o: empty"]);
     cluster.yard(&["files", "cat", "last:workdir/_outputs_m_merged/w"]).run_ok();
     cluster.yard(&["files", "cat", "last:workdir/_outputs_workdir.1"]).run_ok();
     assert_eq!(download(cluster, "last:m"), "a");
@@ -88,8 +88,8 @@ fn a_job_of_another_account_can_write_next_to_its_output_as_root() {
     assert_files_next_to_an_output_are_kept(&cluster, ON_ISOLATING_NODE);
     let outputs = directory.path().join("agent/logs/0/0.1/outputs");
     let owner = |path: &Path| path.symlink_metadata().expect("the path exists").uid();
-    assert_eq!((owner(&outputs), owner(&outputs.join("n"))), (0, 65_534));
-    assert!(!outputs.join("n").is_symlink());
+    assert_eq!((owner(&outputs), owner(&outputs.join("o"))), (0, 65_534));
+    assert!(!outputs.join("o").is_symlink());
 }
 
 #[yard_test::needs("root")]
