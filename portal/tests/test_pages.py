@@ -136,7 +136,8 @@ def test_logs_are_live_searchable_and_text(page):
 def test_outputs_are_downloaded_and_never_displayed(page):
     name, long = '<i>é & "x".html', "n" * 200
     command = f"cd $YARD_OUTPUT_OUT; echo '<script>' >'{name}'; mkdir d; seq 99999 >d/{long}"
-    job = submit("files", f"{command}; touch d/e{{1..2}}; ln -s d/e1 link", outputs=["out"])
+    command += "; touch -d @1000 d/e{1..2}; chmod 600 d/e1; ln -s d/e1 link"
+    job = submit("files", command, outputs=["out"])
     until(lambda: "Succeeded" in yard(f"show {job}"))
     page.goto(f"jobs/{job}/outputs")
     page.get_by_role("link", name="out", exact=True).click()
@@ -147,6 +148,8 @@ def test_outputs_are_downloaded_and_never_displayed(page):
         page.get_by_role("link", name="Download as tar").click()
     with tarfile.open(file.value.path()) as archive:
         assert len(archive.getnames()) == 6 and archive.getmember("out/link").linkname == "d/e1"
+        member = archive.getmember("out/d/e1")
+        assert (member.mode, member.mtime) == (0o600, 1000)
         assert archive.extractfile(f"out/d/{long}").read().split() == [
             b"%d" % it for it in range(1, 100000)
         ]

@@ -158,6 +158,10 @@ pub async fn send_request(
     bundle: Option<&Arc<CodeBundle>>,
     dry_run: bool,
 ) -> Result<v1::SubmitResponse, Error> {
+    if prepared.spec.inputs.values().any(|input| input.data.is_some()) {
+        // Older coordinators would only report an unknown field.
+        crate::files::data::check_access(cluster, /* workspace */ "").await?;
+    }
     code::submit(cluster, build_request(prepared, dry_run), bundle).await
 }
 

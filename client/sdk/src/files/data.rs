@@ -205,11 +205,8 @@ impl NamedData {
                        version: yard data put pets ./pets";
             return Err(Error::invalid(format!("invalid data name {name:?}"), fix));
         }
-        let workspace = self.workspace.clone();
-        let page = Some(v1::Page { size: 1, ..v1::Page::default() });
-        let request = v1::ListDataRequest { page, workspace: workspace.clone(), name: "".into() };
-        self.cluster.client.call(request).await.map_err(explain_old_cluster)?;
-        Ok(v1::DataName { workspace, name: name.into() })
+        check_access(&self.cluster, &self.workspace).await?;
+        Ok(v1::DataName { workspace: self.workspace.clone(), name: name.into() })
     }
 
     /// A callback for the done and the total bytes, which limits how often they are reported.
@@ -224,6 +221,15 @@ impl NamedData {
             }
         }
     }
+}
+
+/// Fails if the cluster does not support named data, or the user may not access that of
+/// `workspace`, which may be empty.
+pub(crate) async fn check_access(cluster: &Cluster, workspace: &str) -> Result<(), Error> {
+    let page = Some(v1::Page { size: 1, ..v1::Page::default() });
+    let request = v1::ListDataRequest { page, workspace: workspace.into(), name: String::new() };
+    cluster.client.call(request).await.map_err(explain_old_cluster)?;
+    Ok(())
 }
 
 async fn list(

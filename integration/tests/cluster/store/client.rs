@@ -151,6 +151,21 @@ fn jobs_read_named_data_and_their_outputs_get_names() {
 }
 
 #[test]
+fn a_queue_sets_the_default_retention_of_outputs() {
+    let cluster = Cluster::start(1);
+    let shown_output = || {
+        run(&cluster, &["--outputs", "m"], "echo w > $YARD_OUTPUT_M/w");
+        cluster.json(&["show", "last"])["outputs"][0].clone()
+    };
+    let kept = shown_output();
+    assert_eq!((&kept["is_on_node"], &kept["node_until_wall_ms"]), (&json!(true), &Value::Null));
+    cluster.yard(&["show", "last"]).run_ok().assert_stdout_has(&["on n1 and 1 coordinator\n"]);
+    cluster.yard(&["queue", "set", "default", "--keep-default", "7d"]).run_ok();
+    assert!(shown_output()["copies_until_wall_ms"].is_u64());
+    cluster.yard(&["show", "last"]).run_ok().assert_stdout_has(&["1 coordinator until 2"]);
+}
+
+#[test]
 fn code_that_is_too_large_is_referred_to_named_data() {
     let cluster = Cluster::start(1);
     sh(&cluster, "truncate -s 300M weights");
