@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use std::ops::Range;
-use tokio::sync::{OnceCell, watch};
+use tokio::sync::{Notify, OnceCell, watch};
 use yard_runtime::archive::{ContentHasher, Segment};
 
 /// A segment that is in use. One of its users fills it, and the next continues if that one stops.
@@ -11,6 +11,8 @@ pub(super) struct SegmentBuffer {
     pub(super) data: watch::Sender<SegmentData>,
     /// Set once `data` is complete and verified.
     pub(super) verified: OnceCell<()>,
+    /// Notified when another node requests the segment.
+    pub(super) requested: Notify,
 }
 
 /// The first bytes of a segment, or all. They stay in the pieces in which they have arrived, which
@@ -19,8 +21,9 @@ pub(super) struct SegmentBuffer {
 pub(crate) struct SegmentData {
     /// Each with its offset.
     pieces: Vec<(u64, Bytes)>,
-    /// Whether the next bytes are being read from a peer.
-    pub(super) awaits_peer: bool,
+    /// Whether the next bytes are to come from a peer, or wait for a slot. A reader must then not
+    /// conclude that this node is slow.
+    pub(super) is_waiting: bool,
 }
 
 impl SegmentBuffer {
@@ -37,7 +40,7 @@ impl SegmentBuffer {
 
 impl From<Vec<u8>> for SegmentData {
     fn from(bytes: Vec<u8>) -> SegmentData {
-        SegmentData { pieces: vec![(0, bytes.into())], awaits_peer: false }
+        SegmentData { pieces: vec![(0, bytes.into())], is_waiting: false }
     }
 }
 

@@ -2,11 +2,12 @@
 //! producing job or from the coordinators' copies. A failed call is retried at the next
 //! coordinator.
 
+use super::buffer::SegmentBuffer;
 use crate::bucket::BucketClient;
 use crate::cluster::{Cluster, link};
 use bytes::Bytes;
-use futures_util::StreamExt;
 use futures_util::stream::{self, LocalBoxStream};
+use futures_util::{FutureExt, StreamExt};
 use parking_lot::Mutex;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -46,6 +47,8 @@ pub(crate) struct Coordinators {
 /// be each other's peers for different trees.
 pub(super) struct Slots {
     free: Semaphore,
+    /// For segments that other nodes wait for, since those may need them in another order.
+    reserved: Semaphore,
     count: AtomicUsize,
 }
 
@@ -87,8 +90,19 @@ impl Coordinators {
         members_of(&self.cluster).len()
     }
 
-    pub(super) async fn acquire_slot<'a>(&'a self, slots: &'a Slots) -> Slot<'a> {
-        let _permit = slots.free.acquire().await.ok();
+    pub(super) async fn acquire_slot<'a>(
+        &'a self,
+        slots: &'a Slots,
+        buffer: &SegmentBuffer,
+    ) -> Slot<'a> {
+        buffer.data.send_modify(|data| data.is_waiting = true);
+        let reserved = buffer.requested.notified().then(|()| slots.reserved.acquire());
+        let _permit = tokio::select! {
+            biased;
+            permit = slots.free.acquire() => permit.ok(),
+            permit = reserved => permit.ok(),
+        };
+        buffer.data.send_modify(|data| data.is_waiting = false);
         let idle = self.idle_clients.lock().pop();
         let client = idle.unwrap_or_else(|| FailoverClient::new(&self.cluster, rand::random()));
         Slot { coordinators: self, slots, client, started_at: Instant::now(), _permit }
@@ -97,7 +111,11 @@ impl Coordinators {
 
 impl Default for Slots {
     fn default() -> Slots {
-        Slots { free: Semaphore::new(SLOTS_MIN), count: AtomicUsize::new(SLOTS_MIN) }
+        Slots {
+            free: Semaphore::new(SLOTS_MIN),
+            reserved: Semaphore::new(SLOTS_MIN),
+            count: AtomicUsize::new(SLOTS_MIN),
+        }
     }
 }
 

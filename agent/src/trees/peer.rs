@@ -49,7 +49,7 @@ pub(super) struct Peer {
     source: ContentSource,
     idle_connections: Mutex<Vec<PeerConnection>>,
     received_bytes: AtomicU64,
-    /// How often the peer has reported that it waits for its own peer.
+    /// How often the peer has reported that it waits for its own peer or for a slot.
     wait_count: AtomicU64,
     /// Locked during a probe.
     probes: tokio::sync::Mutex<Probes>,
@@ -82,13 +82,13 @@ impl Tree {
         buffer: &SegmentBuffer,
     ) -> Option<Arc<Peer>> {
         while let Some(peer) = self.current_peer().await {
-            buffer.data.send_modify(|data| data.awaits_peer = true);
+            buffer.data.send_modify(|data| data.is_waiting = true);
             let result = tokio::select! {
                 result = self.receive(&peer, segment, buffer) => result,
                 cause = self.wait_until_too_slow(&peer) => Err(cause.into()),
                 () = peer.left.cancelled() => Err(String::new()),
             };
-            buffer.data.send_modify(|data| data.awaits_peer = false);
+            buffer.data.send_modify(|data| data.is_waiting = false);
             match result {
                 Ok(()) => return Some(peer),
                 Err(cause) => peer.leave(&cause),

@@ -70,6 +70,7 @@ async fn relay(
         segments.first().filter(|segment| segment.id == id).cloned().ok_or_else(not_found)?
     };
     let buffer = tree.buffer_of(&segment);
+    buffer.requested.notify_one();
     let forward = async {
         let (mut data_rx, mut offset) = (buffer.data.subscribe(), request.skipped_bytes);
         while offset < segment.len && !piece_tx.is_closed() {
@@ -79,7 +80,7 @@ async fn relay(
                 offset = data.len();
                 continue;
             }
-            if data.awaits_peer {
+            if data.is_waiting {
                 let _ = piece_tx.try_send(Ok(ContentPiece::default()));
             }
             let _ = timeout(KEEPALIVE_INTERVAL, data_rx.changed()).await;

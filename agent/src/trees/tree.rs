@@ -190,7 +190,7 @@ impl Tree {
             buffer.data.send_replace(data);
             return Ok(());
         }
-        let slot = self.coordinators.acquire_slot(&self.slots).await;
+        let slot = self.coordinators.acquire_slot(&self.slots, buffer).await;
         // Damaged data may have come from several sources, so each try uses fewer of them.
         for try_index in 0..3 {
             let peer =

@@ -246,6 +246,7 @@ fn a_large_input_comes_from_the_bucket_and_its_damaged_chunks_from_the_node() {
     read_as_input();
 
     fs::write(&node_copy, &weights).unwrap();
+    fs::remove_dir_all(cluster.dev_path("n1/cache/trees")).unwrap();
     let chunk_paths = fixture.chunks_of(&job.to_string());
     fixture.server.corrupt(chunk_paths.iter().find(|path| path.ends_with("/00000001")).unwrap());
     read_as_input();

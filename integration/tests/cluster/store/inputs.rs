@@ -129,6 +129,19 @@ fn an_input_keeps_its_modification_times_links_and_empty_files() {
     assert_eq!(run(&["--set=inputs.x=train:model", "--", read]).stdout, expected);
 
     cluster.yard(&["data", "put", "base", "train:model"]).run_ok();
-    assert_eq!(run(&["--set=inputs.x.data=base", "--", read]).stdout, expected);
-    assert_eq!(run(&["--set=inputs.x.data=base@1/d/old", "--", "cat $YARD_INPUT_X"]).stdout, "a\n");
+    assert_eq!(run(&["--set=inputs.x={data: base}", "--", read]).stdout, expected);
+    assert_eq!(
+        run(&["--set=inputs.x={data: base@1/d/old}", "--", "cat $YARD_INPUT_X"]).stdout,
+        "a\n"
+    );
+}
+
+#[test]
+#[ignore = "slow: the download must outlast several probes of the coordinator"]
+fn nodes_stay_with_their_peers_if_the_coordinator_is_the_bottleneck_as_root() {
+    let hosts = MultiHostCluster::start(3);
+    produce(&hosts, "for n in 1 2 3 4; do head -c 24M /dev/urandom > $n; done; md5sum * > sums");
+    hosts.network.limit_bandwidth(COORDINATOR_MACHINE, 24);
+    let copies = mib_sent_for(&hosts, "nodes: 3", "'train:model'", CHECK_FILES) / 96.0;
+    assert!(copies < 1.25, "{copies}");
 }
