@@ -426,6 +426,7 @@ impl StoredTreeReader {
         if let Some(last_source) = self.last_source {
             let response = self.api.query_coordinator(last_source, request.clone()).await;
             if is_usable(&response) {
+                self.manifest_hash = response.manifest_hash.clone();
                 return response;
             }
         }
