@@ -2,6 +2,7 @@
 
 use crate::multi_host::hosts::MultiHostCluster;
 use crate::world::{Cluster, await_some, await_true};
+use serde_json::Value;
 use std::fs;
 use std::time::{Duration, Instant};
 
@@ -25,6 +26,10 @@ fn submit(hosts: &MultiHostCluster, job_yaml: &str) {
     hosts.yard(&["submit", "job.yaml"]).run_ok();
 }
 
+fn show(hosts: &MultiHostCluster, job: &str) -> Value {
+    hosts.yard(&["show", job, "-o", "json"]).run_ok().json()
+}
+
 fn exclusive_job(name: &str, exit_code: u8) -> String {
     format!(
         "name: {name}\nexclusive: true\noutputs: [model]\n\
@@ -45,15 +50,16 @@ fn a_job_waits_for_space_for_its_output_while_others_use_its_node_as_root() {
     await_text(&hosts, &["why", "first"], wait);
     await_text(&hosts, &["show", "first"], wait);
 
-    hosts.yard_run_command(&exclusive_job("failed", 3)).run_expecting(3);
     submit(&hosts, &exclusive_job("cancelled", 0));
     await_text(&hosts, &["why", "cancelled"], wait);
     hosts.yard(&["cancel", "cancelled"]).run_ok();
-    let state_of = |hosts: &MultiHostCluster, job: &str| {
-        hosts.yard(&["show", job, "-o", "json"]).run_ok().json()["state"].clone()
-    };
-    assert_eq!(state_of(&hosts, "cancelled"), "Cancelled");
-    assert_eq!(state_of(&hosts, "first"), "Running");
+    assert_eq!(show(&hosts, "cancelled")["state"], "Cancelled");
+
+    let agent = hosts.agent(1);
+    agent.kill();
+    agent.await_exit();
+    hosts.yard_run_command(&exclusive_job("failed", 3)).run_expecting(3);
+    assert_eq!(show(&hosts, "first")["state"], "Running");
 
     set_store_size(&mut hosts, 100);
     hosts.yard(&["wait", "first"]).run_ok();
@@ -62,18 +68,22 @@ fn a_job_waits_for_space_for_its_output_while_others_use_its_node_as_root() {
 }
 
 #[test]
-fn a_checkpoint_becomes_safe_although_the_node_of_its_replica_does_not_respond_as_root() {
+fn a_checkpoint_becomes_safe_although_the_node_of_its_replica_is_slow_as_root() {
     let hosts = MultiHostCluster::start(2);
-    hosts.agent(2).freeze();
+    hosts.network.limit_inbound_bandwidth(hosts.host_machine(2), 1);
     let started_at = Instant::now();
-    let job_yaml = format!(
-        "resources: {{cpus: 0.1, memory: 64MiB}}\nplace: {{only_nodes: [n1]}}\n\
-         checkpoint: {{mode: published}}\ncommand: {SAVE_CHECKPOINT}\n"
-    );
-    // The job finishes once its checkpoint is safe.
-    hosts.yard_run_command(&job_yaml).run_ok();
-    assert!(started_at.elapsed() < Duration::from_secs(15), "{:?}", started_at.elapsed());
-    hosts.agent(2).thaw();
+    let job_yaml = "
+        resources: {cpus: 0.1, memory: 64MiB}
+        place: {only_nodes: [n1]}
+        checkpoint: {mode: published}
+        command: |
+          head -c 10M /dev/urandom > $YARD_CHECKPOINT_DIR/step-7
+          yard report --checkpoint step-7 --step 7
+          exec sleep 1000";
+    submit(&hosts, job_yaml);
+    await_true("step 7 is safe", || show(&hosts, "last")["checkpoint"]["step"] == 7);
+    // The replica would take 84 seconds.
+    assert!(started_at.elapsed() < Duration::from_secs(60), "{:?}", started_at.elapsed());
 }
 
 #[test]
@@ -97,6 +107,20 @@ fn a_checkpoint_expires_only_if_its_job_or_its_queue_says_so() {
         ![expiring, expiring_by_default].into_iter().any(has_checkpoint)
     });
     assert!(has_checkpoint(kept) && has_checkpoint(kept_longer));
+}
+
+#[test]
+fn an_output_expires_only_if_its_job_says_so() {
+    let cluster = Cluster::start(1);
+    let script = "echo a > $YARD_OUTPUT_A/w; echo b > $YARD_OUTPUT_B/w";
+    let job = cluster.submit(&["--set", "outputs={a: {keep: 1s}, b: {}}", "--", script]);
+    assert_eq!(cluster.wait(job), 0);
+    let outputs = await_some("an output expires", || {
+        let outputs = cluster.json(&["show", "last"])["outputs"].clone();
+        outputs.to_string().contains("its `keep` period has ended").then_some(outputs)
+    });
+    assert!(outputs[0].to_string().contains("has ended"), "{outputs}");
+    assert!(!outputs[1].to_string().contains("has ended"), "{outputs}");
 }
 
 #[test]

@@ -125,10 +125,18 @@ impl Network {
 
     /// Limits the rate at which a machine sends.
     pub fn limit_bandwidth(&self, machine: u8, mbit_per_s: u32) {
-        let netns = self.namespace(machine);
+        Network::limit_device(&self.namespace(machine), "eth0", mbit_per_s);
+    }
+
+    /// Limits the rate at which a machine receives.
+    pub fn limit_inbound_bandwidth(&self, machine: u8, mbit_per_s: u32) {
+        Network::limit_device(&self.switch_namespace(), &format!("v{machine}"), mbit_per_s);
+    }
+
+    fn limit_device(netns: &str, device: &str, mbit_per_s: u32) {
         let rate = format!("{mbit_per_s}mbit");
         let qdisc_args = ["tbf", "rate", &rate, "burst", "64kb", "latency", "50ms"];
-        let replace_args = ["-n", &netns, "qdisc", "replace", "dev", "eth0", "root"];
+        let replace_args = ["-n", netns, "qdisc", "replace", "dev", device, "root"];
         run_program("tc", &[&replace_args[..], &qdisc_args].concat());
     }
 
