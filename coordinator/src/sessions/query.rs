@@ -1,6 +1,6 @@
 //! Requests to agents that have a single reply.
 
-use super::{AgentRequestError, call_agent};
+use super::{AgentRequestError, call_agent, call_agent_for_small_response};
 use crate::member::LocalCoordinator;
 use std::time::Duration;
 use thiserror::Error;
@@ -39,7 +39,13 @@ pub(crate) async fn query_node(
 ) -> Result<AgentPayload, QueryError> {
     let charged_user = None;
     let exchange = async {
-        match call_agent(coordinator, node, charged_user, request).await?.next().await {
+        // Every wait for a job ends with a listing of its outputs.
+        let mut replies = if matches!(request, coordinator_data_message::Payload::OutputSizes(_)) {
+            call_agent_for_small_response(coordinator, node, charged_user, request).await?
+        } else {
+            call_agent(coordinator, node, charged_user, request).await?
+        };
+        match replies.next().await {
             Ok(reply) => reply.ok_or(QueryError::UnexpectedReply),
             Err(status) => Err(QueryError::Stream(status.message().into())),
         }
