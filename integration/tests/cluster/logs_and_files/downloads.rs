@@ -103,7 +103,8 @@ fn download_merges_all_nodes_and_keeps_symlinks_and_modes_even_from_copies() {
 #[test]
 fn lost_output_part_fails_the_download_and_the_consuming_job() {
     let cluster = Cluster::start_with_short_lease(2);
-    // The second node's part of the output is too large to be copied to a coordinator. Each node
+    cluster.restart_with_settings("evacuated_mib = 2\n");
+    // The second node's part of the output is too large for the coordinator's store. Each node
     // also writes a file whose name is not valid UTF-8.
     let command = "cd $YARD_OUTPUT_MODEL; echo $YARD_RANK > log; touch $'bad\\xff'; \
                    [ $YARD_RANK = 0 ] || truncate -s 300M big";

@@ -106,10 +106,13 @@ fn a_damaged_output_is_served_from_its_copy() {
 
 #[test]
 fn a_damaged_output_without_a_copy_is_refused() {
-    let hosts = MultiHostCluster::start(1);
-    // The output is too large for a copy.
-    let job = run(&hosts, "outputs: [r]\ncommand: cd $YARD_OUTPUT_R; seq 9 >f; truncate -s 300M g");
+    let mut hosts = MultiHostCluster::start(1);
+    let job = run(&hosts, "outputs: [r]\ncommand: seq 9 >$YARD_OUTPUT_R/f");
     fs::write(file_on_node(&hosts, &job, "r/f"), "").expect("the file exists");
+    hosts.kill_coordinator(1);
+    fs::remove_dir_all(hosts.home.path("m1/coordinator/outputs")).expect("there is a copy");
+    hosts.start_coordinator(1);
+    hosts.yard_run_command("command: 'true'").run_ok();
     let refusal = download(&hosts, &format!("{job}:r")).expect_err("the output is damaged");
     refusal.assert_stderr_has(&["the output r is damaged on node n1"]);
     let reader = format!("inputs: {{r: '{job}:r'}}\nretry: none\ncommand: 'true'");
@@ -165,7 +168,7 @@ fn nothing_remains_of_a_job_that_was_cut_soon_after_its_start() {
     await_true("the job runs", || started.exists());
     hosts.power_cycle_host(HOST);
     assert_ne!(hosts.yard(&["wait", &job]).run().exit_code, 0);
-    let result = hosts.yard(&["rm", &job]).run_ok();
+    let result = hosts.yard(&["rm", "--yes", &job]).run_ok();
     assert!(!result.stderr.contains("still active"), "{result}");
     super::soak::await_no_leftovers(&hosts, HOST);
 }

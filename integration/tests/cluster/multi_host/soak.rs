@@ -1,20 +1,25 @@
 //! A soak test: gangs, arrays, a scoring job and a pipeline run under power cuts, erased disks,
 //! partitions and full disks. A seed determines the faults, but not their timing.
-//! `YARD_SEEDS=first..end` selects the seeds.
+//! `YARD_SEEDS=first..end` selects the seeds. One host sends at 1 Mbit/s, some outputs are large,
+//! and with an odd seed the cluster has a bucket. The results are checked without one coordinator.
 //!
 //! The oracle does not ask the cluster. Each file and log is a function of its job's name, its task
 //! and its rank, so the test computes what must be served. There is one fault at a time, which the
 //! two copies of an output must survive.
 
-use super::hosts::MultiHostCluster;
+use super::hosts::{MultiHostCluster, USER_MACHINE};
 use crate::seeded_rng::SeededRng;
+use crate::world::bucket::{BucketKind, BucketServer};
+use crate::world::network::Network;
 use crate::world::{await_some, await_true};
 use std::fs;
 use std::path::Path;
+use std::process::Command;
 use std::thread::sleep;
 use std::time::Duration;
 
 const HOST_COUNT: u8 = 4;
+const SLOW_HOST: u8 = HOST_COUNT;
 const ROUND_COUNT: usize = 10;
 const ITEM_COUNT: u64 = 60;
 const LINE_COUNT: u32 = 3_000;
@@ -31,6 +36,9 @@ lines "$1" | tail -n 2000
 if [ -n "$YARD_INPUT_OUT" ]; then cp "$YARD_INPUT_OUT/$part" "$YARD_OUTPUT_OUT"
 else lines "$1" >"$YARD_OUTPUT_OUT/$part"; fi
 "#;
+
+/// Prints the contents of a large output, in which no two segments are equal.
+const LARGE_OUTPUT: &str = "seq 99999999 | head -c 260M";
 
 const SCORER: &str = "import json, sys, time
 for line in sys.stdin:
@@ -112,7 +120,41 @@ fn submit_round(hosts: &MultiHostCluster, round: usize, fault: Fault) -> Vec<Job
     let input = format!("inputs: {{out: '{}:out'}}\n", first.id);
     let second = Job { origin: first.origin.clone(), ..submit_job("second", &input, (1, 1)) };
     let gang = submit_job("gang", "nodes: 2\n", (1, 2));
-    vec![first, second, gang, submit_job("array", "array: 0-3\n", (4, 1))]
+    let array = submit_job("array", "array: 0-3\n", (4, 1));
+    let origin = format!("data{round}");
+    fs::write(hosts.home.path("0-0"), lines(&origin, 0, 0)).expect("a file can be written");
+    hosts.yard(&["data", "put", "set", &hosts.home.path("0-0").display().to_string()]).run_ok();
+    let reader = Job { origin, ..submit_job("reader", "inputs: {out: {data: set}}\n", (1, 1)) };
+    vec![first, second, gang, array, reader]
+}
+
+/// The first line has another length in each round, so that no two outputs share a segment.
+fn submit_large_job(hosts: &MultiHostCluster, round: usize) -> String {
+    let command = format!("(seq -s '' 0 {round}; {LARGE_OUTPUT}) >$YARD_OUTPUT_OUT/w");
+    let exclude = format!("place: {{exclude_nodes: [{}]}}", hosts.node_name(SLOW_HOST));
+    let retry = "retry: {user: 3, backoff: 3s..3s}";
+    submit(hosts, &format!("{COMMON_FIELDS}{exclude}\n{retry}\noutputs: [out]\ncommand: {command}"))
+}
+
+fn check_large_job(hosts: &MultiHostCluster, id: &str, round: usize) {
+    let directory = download(hosts, &format!("{id}:out"));
+    let script = format!("(seq -s '' 0 {round}; {LARGE_OUTPUT}) | cmp - out/w");
+    let status = Command::new("sh").args(["-c", &script]).current_dir(&directory).status();
+    assert!(status.expect("the shell starts").success(), "job {id}");
+}
+
+fn add_bucket(hosts: &mut MultiHostCluster) -> BucketServer {
+    let address = Network::address(USER_MACHINE);
+    let server = BucketServer::start(BucketKind::S3, &hosts.home.path("bucket"), &address);
+    for id in hosts.coordinator_ids() {
+        let config_file = hosts.home.path(&format!("m{id}.toml"));
+        let config = read(&config_file) + &server.coordinator_settings();
+        fs::write(config_file, config).expect("a file can be written");
+        hosts.kill_coordinator(id);
+        hosts.start_coordinator(id);
+        hosts.await_coordinators();
+    }
+    server
 }
 
 fn inject(hosts: &mut MultiHostCluster, fault: Fault, host: u8) {
@@ -195,22 +237,37 @@ fn soak(seed: u64) {
     use Fault::{ErasedDisk, FullDisk, HostPowerCut, Partition, SitePowerCut};
     let mut rng = SeededRng::new(seed, "soak");
     let mut hosts = MultiHostCluster::start_with_coordinators(3, HOST_COUNT, "");
-    let (mut jobs, mut scoring_jobs) = (Vec::new(), Vec::new());
+    let bucket = (seed % 2 == 1).then(|| add_bucket(&mut hosts));
+    let (mut jobs, mut scoring_jobs, mut large_jobs) = (Vec::new(), Vec::new(), Vec::new());
     let faults = [HostPowerCut, SitePowerCut, ErasedDisk, Partition, FullDisk];
     let first_fault = rng.in_range(0, faults.len() as u64) as usize;
     for (round, fault) in faults.into_iter().cycle().skip(first_fault).take(ROUND_COUNT).enumerate()
     {
+        // A power cut removes the limit.
+        hosts.network.limit_bandwidth(hosts.host_machine(SLOW_HOST), 1);
+        large_jobs.extend((round % 3 == 0).then(|| (submit_large_job(&hosts, round), round)));
         scoring_jobs.push(submit_scoring_job(&hosts));
         let new_jobs = submit_round(&hosts, round, fault);
         let host = rng.choose(&hosts.host_numbers().collect::<Vec<_>>()).expect("there are hosts");
         sleep(Duration::from_millis(rng.in_range(0, 4_000)));
         eprintln!("round {round}: {fault:?}, n{host}");
         inject(&mut hosts, fault, host);
-        for id in new_jobs.iter().map(|job| &job.id).chain(scoring_jobs.last()) {
+        let other_ids = scoring_jobs.last().into_iter().chain(large_jobs.last().map(|it| &it.0));
+        for id in new_jobs.iter().map(|job| &job.id).chain(other_ids) {
             let result = hosts.yard(&["wait", id]).run();
             assert_eq!(result.exit_code, 0, "{}", hosts.yard(&["why", id]).run());
         }
         jobs.extend(new_jobs);
+    }
+    assert!(bucket.as_ref().is_none_or(|bucket| !bucket.chunk_paths().is_empty()));
+    let absent = rng.choose(&hosts.coordinator_ids().collect::<Vec<_>>()).expect("there are three");
+    hosts.switch_coordinator_off(absent);
+    large_jobs.iter().for_each(|(id, round)| check_large_job(&hosts, id, *round));
+    for round in 0..ROUND_COUNT {
+        let (version, path) =
+            (format!("set@{}/0-0", round + 1), hosts.home.path(&format!("v{round}")));
+        hosts.yard(&["data", "get", &version, &path.display().to_string()]).run_ok();
+        assert!(read(&path) == lines(&format!("data{round}"), 0, 0), "{version}");
     }
     let marked_count: usize = jobs.iter().map(|job| check(&hosts, job)).sum();
     eprintln!("{} jobs; {marked_count} logs have a marked gap", jobs.len() + scoring_jobs.len());
@@ -218,7 +275,9 @@ fn soak(seed: u64) {
         let directory = download(&hosts, &format!("{id}:results"));
         assert_scores(&read(&directory.path().join("results/results.jsonl")));
     }
-    for id in jobs.iter().map(|job| &job.id).chain(&scoring_jobs) {
+    hosts.switch_coordinator_on(absent);
+    let other_ids = scoring_jobs.iter().chain(large_jobs.iter().map(|(id, _)| id));
+    for id in jobs.iter().map(|job| &job.id).chain(other_ids) {
         // The command names the erased nodes, on which it cannot delete anything.
         let _ = hosts.yard(&["rm", "--yes", id]).run();
     }

@@ -22,8 +22,8 @@ fn run(hosts: &MultiHostCluster, job_yaml: &str) -> String {
 /// Destroys a host with its disk.
 fn lose(hosts: &mut MultiHostCluster, host: u8) {
     hosts.switch_host_off(host);
-    hosts.erase_disk(host);
     await_true("the node is lost", || hosts.node_details(host)["state"] == "Lost");
+    hosts.erase_disk(host);
 }
 
 /// Checks the files of a directory against its file `sums`.
@@ -82,8 +82,8 @@ fn a_large_model_a_gang_s_output_and_undeclared_files_outlive_their_nodes() {
 #[test]
 fn an_output_that_equals_its_checkpoint_and_its_name_are_stored_once_and_freed_last() {
     let cluster = Cluster::start(1);
-    let script = "head -c 20M /dev/urandom | tee $YARD_OUTPUT_MODEL/w >$YARD_CHECKPOINT_DIR/step-1; \
-                  yard report --checkpoint step-1 --step 1";
+    let script = "head -c 20M /dev/urandom | tee $YARD_OUTPUT_MODEL/w \
+                  >$YARD_CHECKPOINT_DIR/step-1; yard report --checkpoint step-1 --step 1";
     let flags =
         ["--outputs", "model", "--set", "checkpoint.mode=published", "--set", "logs.keep=1h"];
     let job = cluster.submit(&[&flags[..], &["--", "sh", "-ec", script]].concat());

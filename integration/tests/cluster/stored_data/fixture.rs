@@ -22,6 +22,8 @@ pub(super) struct Fixture {
     pub(super) jobs: Vec<Job>,
     /// The last number that was used to name a directory, secret or job.
     last_number: u32,
+    /// Additional lines of each coordinator's configuration.
+    settings: &'static str,
 }
 
 /// A coordinator, which may be stopped.
@@ -87,7 +89,13 @@ impl Fixture {
         let address = cluster.port.address();
         let first_coordinator = Coordinator { directory, address, port: None, process: None };
         let coordinators = [(1, first_coordinator)].into();
-        Fixture { coordinators, cluster, jobs: Vec::new(), last_number: 0 }
+        Fixture { coordinators, cluster, jobs: Vec::new(), last_number: 0, settings: "" }
+    }
+
+    pub(super) fn start_with_settings(settings: &'static str) -> Fixture {
+        let fixture = Fixture { settings, ..Fixture::start() };
+        fixture.cluster.restart_with_settings(settings);
+        fixture
     }
 
     pub(super) fn yard(&self, arguments: &[&str]) -> YardCommand {
@@ -110,7 +118,7 @@ impl Fixture {
         let config =
             format!("folder = {directory:?}\nlisten = {address:?}\nlongest_lease_ms = 60000\n");
         let coordinator = Coordinator { directory, address, port, process: None };
-        fs::write(coordinator.sibling_path(".toml"), config).unwrap();
+        fs::write(coordinator.sibling_path(".toml"), config + self.settings).unwrap();
         coordinator
     }
 

@@ -6,8 +6,8 @@ use crate::exit_code;
 use crate::world::await_true;
 use crate::world::yard::{YardCommand, program};
 
-/// The script of a two-task array. Task 1 writes a file to the output `m` that is too large to be
-/// copied, and then fails.
+/// The script of a two-task array. Task 1 writes a file to the output `m` that is too large for the
+/// store, and then fails.
 const LARGE_OUTPUT_SCRIPT: &str =
     "[ $YARD_TASK_INDEX = 0 ] || { truncate -s 300M $YARD_OUTPUT_M/w; exit 1; }";
 
@@ -39,7 +39,7 @@ fn damage_output_copy(fixture: &Fixture) {
 
 #[test]
 fn nodes_resend_lost_copies_and_commands_warn_about_last_copies() {
-    let mut fixture = Fixture::start();
+    let mut fixture = Fixture::start_with_settings("evacuated_mib = 2\n");
     // The jobs are named after the sizes of their outputs.
     let small_job = fixture.run_job(FILLER_FILE_BYTES);
     let empty_job = fixture.cluster.submit(&["--set", "outputs=[m]", "--", "true"]);
@@ -73,7 +73,8 @@ fn nodes_resend_lost_copies_and_commands_warn_about_last_copies() {
     fixture.restore(coordinator_id, &[&backup]);
     await_true("the node has sent its output and log again", || {
         let Some(status) = fixture.status() else { return false };
-        ["outputs", "logs"].iter().all(|kind| status["replication"]["kinds"][kind]["items"] == 1)
+        let has_items = |kind| status["replication"]["kinds"][kind]["items"].as_u64() > Some(0);
+        ["outputs", "logs"].into_iter().all(has_items)
     });
 
     // The operator is warned before the last copy is lost. `node rm` asks for confirmation only on
@@ -82,14 +83,16 @@ fn nodes_resend_lost_copies_and_commands_warn_about_last_copies() {
     await_true("the drain names the large output", || {
         fixture.yard(&["node", "drain", "n1", "--wait"]).run_ok().stderr.contains(&warning)
     });
-    let remove_command = format!("'{}' node rm n1", program().display());
+    let refusal = fixture.yard(&["node", "rm", "n1"]).run_expecting(1);
+    refusal.assert_stderr_has(&["cannot move all files of n1", "--force"]);
+    let remove_command = format!("'{}' node rm n1 --force", program().display());
     let remove_on_terminal =
         fixture.yard(&[]).with_argv(&["script", "-qec", &remove_command, "/dev/null"]).input("n\n");
     assert!(
         remove_on_terminal.run_expecting(exit_code::REJECTED).stdout.contains("Remove n1? [y/N]")
     );
     fixture
-        .yard(&["node", "rm", "n1"])
+        .yard(&["node", "rm", "n1", "--force"])
         .run_ok()
         .assert_stderr_has(&["the only copy of outputs", "n1: removed"]);
     assert_eq!(

@@ -108,7 +108,8 @@ fn check_forced_removal_reports_lost_data(fixture: &mut Fixture, removed_id: u64
     let status = fixture.cluster.json(&["cluster", "status"]);
     let kinds = &status["replication"]["kinds"];
     assert_eq!(kinds["keys"]["lost"]["secret_names"][0], "default/s1", "{status}");
-    assert_eq!(kinds["outputs"]["items"], 3, "everything else was moved: {status}");
+    // Three outputs, and the three full logs that `node rm` has moved.
+    assert_eq!(kinds["outputs"]["items"], 6, "everything else was moved: {status}");
     fixture.assert_all_readable();
 }
 

@@ -372,6 +372,15 @@ impl Cluster {
     pub fn start_stopped_daemons(&self) {
         self.yard(&["dev", "--detach"]).run_ok();
     }
+
+    /// Restarts the first coordinator with additional lines in its configuration.
+    pub fn restart_with_settings(&self, settings: &str) {
+        let file = self.dev_path("coordinator.toml");
+        let old_settings = std::fs::read_to_string(&file).expect("the file exists");
+        std::fs::write(file, format!("{settings}{old_settings}")).expect("it can be written");
+        self.kill(COORDINATOR);
+        self.start_stopped_daemons();
+    }
 }
 
 impl Drop for Cluster {

@@ -75,6 +75,7 @@ pub(super) fn cases(target: &Target) -> Vec<Case> {
         file_cases(target),
         submission_cases(target),
         workspace_cases(target),
+        data_cases(target),
         untargeted_cases(),
     ];
     let listed_cases: Vec<Case> = case_groups.into_iter().flatten().collect();
@@ -239,6 +240,26 @@ fn workspace_cases(target: &Target) -> Vec<Case> {
         }),
         case!(Filtered "JobService/List" ListJobsRequest { owner: target.owner.clone() }),
         case!(Filtered "ClusterService/Usage" UsageRequest { owner: target.owner.clone() }),
+    ]
+}
+
+fn data_cases(Target { workspace, owner, job, .. }: &Target) -> Vec<Case> {
+    let name_in =
+        |workspace: &str| v1::DataName { workspace: workspace.into(), name: "set".into() };
+    let first_message = Some(v1::put_data_request::What::Name(name_in(workspace)));
+    let place =
+        v1::FilePlace { workspace: workspace.clone(), data: "set".into(), ..Default::default() };
+    vec![
+        case!(HiddenWithoutViewerCheck "DataService/Put" PutDataRequest { what: first_message }),
+        case!(HiddenWithoutViewerCheck "DataService/NameOutput" NameOutputRequest {
+            name: Some(name_in("vision")), job_id: *job, path: "model".into()
+        }),
+        case!(Hidden "DataService/List" ListDataRequest { workspace: workspace.clone() }),
+        case!(Filtered "DataService/List" ListDataRequest {}),
+        case!(Hidden "DataService/Remove" RemoveDataRequest { name: Some(name_in(workspace)) }),
+        case!(Denied "DataService/Usage" StorageUsageRequest { user: owner.clone() }),
+        case!(Filtered "DataService/Usage" StorageUsageRequest {}),
+        case!(Hidden "FileService/ListTree" ListTreeRequest { place: Some(place) }),
     ]
 }
 
