@@ -14,7 +14,7 @@ const PUBLISHED_PATH: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/published.txt
 
 /// The RPCs that need no request id, apart from those that match the `READ_ONLY_PREFIXES`. The
 /// comment above each group gives the reason.
-const RPCS_WITHOUT_REQUEST_ID: [&str; 13] = [
+const RPCS_WITHOUT_REQUEST_ID: [&str; 16] = [
     // The nested `SubmitRequest` has the id.
     "/yard.v1.JobService/Replace",
     // These are idempotent.
@@ -22,10 +22,13 @@ const RPCS_WITHOUT_REQUEST_ID: [&str; 13] = [
     "/yard.v1.ClusterService/DecommissionMember",
     "/yard.v1.ClusterService/RemoveMember",
     "/yard.v1.ClusterService/TransferLeader",
+    "/yard.v1.DataService/Evacuate",
     "/yard.v1.ImageService/Pull",
     "/yard.v1.ImageService/Remove",
     // Files that are already stored are not written again.
     "/yard.v1.CodeService/Upload",
+    "/yard.v1.DataService/NameOutput",
+    "/yard.v1.DataService/Put",
     "/yard.v1.JobService/WriteFiles",
     // These act on a running job through a stream to its node, and change no cluster state.
     "/yard.v1.InteractiveService/Checkpoint",

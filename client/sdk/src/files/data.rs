@@ -5,7 +5,7 @@ use super::download::{self, Summary};
 use super::location::fetch_spec;
 use super::output_path;
 use super::remote::RemoteFiles;
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, UploadProgress};
 use crate::error::{Error, ErrorKind};
 use crate::pages::all_pages;
 use crate::select::resolve_one;
@@ -49,18 +49,6 @@ pub struct DownloadedData {
     pub path: PathBuf,
     /// The totals of the download.
     pub summary: Summary,
-}
-
-/// The progress of [`NamedData::put`], which first hashes the files and then sends them.
-#[derive(Clone, Copy, Debug)]
-#[non_exhaustive]
-pub struct UploadProgress {
-    /// Whether the hashing has finished.
-    pub is_sending: bool,
-    /// The bytes that were hashed, or sent.
-    pub bytes: u64,
-    /// The bytes to hash, or to send.
-    pub total_bytes: u64,
 }
 
 impl Cluster {
@@ -176,7 +164,8 @@ impl NamedData {
     pub async fn remove(&self, reference: &str) -> Result<(), Error> {
         let DataRef { name, version, .. } = parse_without_path(reference)?;
         let name = Some(v1::DataName { workspace: self.workspace.clone(), name: name.to_string() });
-        let request = v1::RemoveDataRequest { name, version: version.unwrap_or(0) };
+        let request =
+            v1::RemoveDataRequest { name, version: version.unwrap_or(0), ..Default::default() };
         self.cluster.client.call(request).await.map_err(explain_old_cluster)?;
         Ok(())
     }

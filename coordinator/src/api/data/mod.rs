@@ -73,14 +73,13 @@ impl DataService for Api {
         request: Request<v1::RemoveDataRequest>,
     ) -> Result<Response<v1::Changed>, Status> {
         let caller = ApiCaller::from_request(&request);
-        let v1::RemoveDataRequest { name, version } = request.into_inner();
+        let v1::RemoveDataRequest { name, version, request_id } = request.into_inner();
         let v1::DataName { workspace, name } = name.unwrap_or_default();
         let view = self.view(&caller, None).await?;
         let workspace = view.data_workspace(&workspace)?;
-        view.data_version(workspace, &name, version)?;
         let number = (version > 0).then_some(version);
         let command = Command::Config(ConfigCommand::RemoveData { workspace, name, number });
-        let changed = self.write_and_acknowledge(&caller, &self.random_request_id(), command).await;
+        let changed = self.write_and_acknowledge(&caller, &request_id, command).await;
         Ok(Response::new(changed?))
     }
 
