@@ -186,6 +186,7 @@ fn files_in_the_working_directory_of_an_image_are_collected_as_root() {
 #[test]
 fn a_cancelled_job_keeps_an_output_that_is_too_large_to_copy() {
     let cluster = Cluster::start(1);
+    cluster.restart_with_settings("evacuated_mib = 2\n");
     let gate = Gate::new(&cluster, "gate");
     let script = format!("truncate -s 300M w; {}", gate.script());
     let run_command =
@@ -194,10 +195,7 @@ fn a_cancelled_job_keeps_an_output_that_is_too_large_to_copy() {
     gate.await_rank_starts(/* rank */ 0, /* count */ 1);
     cluster.yard(&["cancel", "last"]).run_ok();
     let result = run_command.wait();
-    result.assert_stderr_has(&[
-        "output model is only on node n1 until",
-        "outputs over 256MiB are not copied",
-    ]);
+    result.assert_stderr_has(&["output model is only on node n1: "]);
     assert!(!result.stderr.contains("cannot be read"), "{result}");
     assert!(!result.stderr.contains("cannot read"), "{result}");
 }
@@ -230,14 +228,15 @@ fn a_copy_that_was_refused_is_retried_after_the_agent_restarts() {
     let _ = fs::remove_dir_all(&copies_directory);
     fs::write(&copies_directory, "").expect("a file can be written");
     cluster.start_stopped_daemons();
-    let result =
-        yard_with_job_file(&cluster, "run", "outputs: [model]", "echo w > $YARD_OUTPUT_MODEL/w")
-            .run_ok();
-    result.assert_stderr_has(&["output model is only on node n1", "the node keeps trying"]);
+    yard_with_job_file(&cluster, "submit", "outputs: [model]", "echo w > $YARD_OUTPUT_MODEL/w")
+        .run_ok();
+    await_true("the job waits", || {
+        cluster.yard(&["why", "0"]).run().stdout.contains("cannot copy model")
+    });
     cluster.kill("n1");
     fs::remove_file(&copies_directory).expect("the path exists");
     cluster.start_stopped_daemons();
-    await_true("the copy exists", || copy_count(&cluster) == 1);
+    assert_eq!((cluster.wait(/* job */ 0), copy_count(&cluster)), (0, 1.into()));
     let copy_queue_directory = cluster.dev_path("n1").join("copy-queue");
     await_true("the queue is empty", || {
         copy_queue_directory.read_dir().is_ok_and(|entries| entries.count() == 0)

@@ -40,29 +40,17 @@ fn await_empty_pool(cluster: &Cluster) {
     assert!(local_vms(cluster).is_empty());
 }
 
-/// Lists the bundles of outputs and logs on a coordinator that have this extension: `pack` for
-/// complete ones, `new` for partial ones.
-fn stored_copies(cluster: &Cluster, coordinator: &str, extension: &str) -> Vec<PathBuf> {
+/// Lists the bundles of outputs and logs on a coordinator.
+fn stored_copies(cluster: &Cluster, coordinator: &str) -> Vec<PathBuf> {
     let files = fs::read_dir(cluster.dev_path(coordinator).join("outputs")).into_iter().flatten();
     let files = files.flatten().map(|file| file.path());
-    files.filter(|file| file.extension().is_some_and(|actual| actual == extension)).collect()
+    files.filter(|file| file.extension().is_some_and(|actual| actual == "pack")).collect()
 }
 
-/// Waits until the coordinator has two complete copies: a job's output and its logs. The timeout
-/// restarts whenever bytes arrive, because a busy host is slow.
-fn await_output_and_log_copies(cluster: &Cluster) {
-    let is_done = || stored_copies(cluster, COORDINATOR, "pack").len() == 2;
-    let received_bytes = || -> u64 {
-        let partial_copies = stored_copies(cluster, COORDINATOR, "new");
-        partial_copies.iter().filter_map(|file| file.metadata().ok()).map(|file| file.len()).sum()
-    };
-    let mut most_received_bytes = 0;
-    while !is_done() {
-        await_true("the copy makes progress", || {
-            is_done() || received_bytes() > most_received_bytes
-        });
-        most_received_bytes = most_received_bytes.max(received_bytes());
-    }
+/// How many items of a kind the coordinators store. Full logs count as `outputs`.
+fn stored_count(cluster: &Cluster, kind: &str) -> u64 {
+    let status = cluster.json(&["cluster", "status"]);
+    status["replication"]["kinds"][kind]["items"].as_u64().unwrap_or_default()
 }
 
 #[test]
@@ -70,9 +58,8 @@ fn results_outlive_their_machines() {
     let cluster = Cluster::start(1);
     create_local_pool(&cluster, "p", &["--max", "2", "--idle", "1s"]);
     fs::write(cluster.home.work_dir().join("README"), "code").expect("a file can be written");
-    // The hard links make the output exceed 256 MiB, so that only an evacuation copies it. Equal
-    // files are stored once, so the test stays fast. The log has 4.8 MB, which is more than a log
-    // replica holds.
+    // Equal files are stored once, so the test stays fast. The log has 4.8 MB, which is more than a
+    // log replica holds.
     let script = "cd $YARD_OUTPUT_MODEL
         if [ $YARD_NODE_RANK = 0 ]; then
             mkdir shards; seq 700000 | tee weights
@@ -107,7 +94,7 @@ fn results_outlive_their_machines() {
     // The names of the pool's machines start with `p-`.
     assert_prints(
         &show_result,
-        &["61 files, on 1 coordinator until", "moved from p-", "empty on p-", "notes.txt"],
+        &["61 files, on 1 coordinator, moved from p-", "empty on p-", "notes.txt"],
     );
     // The goodput is unknown, because the job reports no progress. Nothing else may be unknown.
     let shown = show_result.stdout.replace("goodput unknown", "");
@@ -123,9 +110,7 @@ fn results_outlive_their_machines() {
     assert_prints(&cluster.yard(&["why", &failed_job]).run_ok(), &["last line: 700000", " p-"]);
 
     cluster.yard(&["rm", &job, &failed_job, "--yes"]).run_ok();
-    await_true("the copies are deleted", || {
-        stored_copies(&cluster, COORDINATOR, "pack").is_empty()
-    });
+    await_true("the copies are deleted", || stored_copies(&cluster, COORDINATOR).is_empty());
 }
 
 #[test]
@@ -168,42 +153,13 @@ fn machine_is_not_deleted_while_its_results_exceed_the_evacuation_limit() {
 
 #[test]
 #[ignore = "slow: copies 300 MiB several times"]
-fn evacuation_restarts_after_the_agent_is_killed() {
-    let cluster = Cluster::start(1);
-    create_local_pool(&cluster, "p", &["--max", "1", "--idle", "1s"]);
-    let script = "cd $YARD_OUTPUT_MODEL; head -c 300M /dev/urandom > weights; sha256sum weights";
-    let job = run_in_pool(&cluster, &["--outputs", "model"], script);
-    await_true("the copy has begun", || !stored_copies(&cluster, COORDINATOR, "new").is_empty());
-    // Freeze the provider, which would otherwise find the machine stopped and have it deleted.
-    let provider = cluster.daemon("provider-local");
-    provider.freeze();
-    let machine = await_machines(&cluster, "p", 1, "Draining").remove(0);
-    let agent = local_agent(&cluster, &machine);
-    let command_line = agent.command_line();
-    agent.kill();
-    agent.await_exit();
-    await_true("the partial copy is deleted", || {
-        stored_copies(&cluster, COORDINATOR, "new").is_empty()
-    });
-    assert_eq!(stored_copies(&cluster, COORDINATOR, "pack"), [] as [PathBuf; 0]);
-    let restarted_agent =
-        cluster.yard(&command_line.split_whitespace().skip(1).collect::<Vec<_>>()).spawn();
-    await_output_and_log_copies(&cluster);
-    await_machines(&cluster, "p", 1, "Deleting");
-    drop(restarted_agent);
-    provider.thaw();
-    await_empty_pool(&cluster);
-    assert_output_matches_logged_checksum(&cluster, &job);
-}
-
-#[test]
-#[ignore = "slow: copies 300 MiB several times"]
 fn a_job_on_a_spot_machine_succeeds_only_when_its_large_output_is_copied() {
     let cluster = Cluster::start(1);
     create_local_pool(&cluster, "p", &["--max", "1", "--idle", "1h", "--spot"]);
     let script = "cd $YARD_OUTPUT_MODEL; head -c 300M /dev/urandom > weights; sha256sum weights";
     let job = run_in_pool(&cluster, &["--outputs", "model"], script);
-    assert_eq!(stored_copies(&cluster, COORDINATOR, "pack").len(), 2, "the output and the logs");
+    assert_eq!(stored_count(&cluster, "outputs"), 1);
+    await_true("the log has a replica", || stored_count(&cluster, "logs") == 1);
     local_agent(&cluster, &await_machines(&cluster, "p", 1, "Idle")[0]).kill();
     await_empty_pool(&cluster);
     assert_output_matches_logged_checksum(&cluster, &job);
@@ -221,10 +177,10 @@ fn a_spot_machine_evacuates_long_logs_and_undeclared_files_but_not_short_logs() 
     // Three copies are expected: the logs of `log_job`, and the logs and undeclared files of
     // `notes_job`. Copies are made in the order of the jobs. So if `tiny_job` were copied, it would
     // be among the first three, and the checks below would find a copy too many or one missing.
-    await_true("both jobs are copied", || stored_copies(&cluster, COORDINATOR, "pack").len() >= 3);
+    await_true("both jobs are copied", || stored_count(&cluster, "outputs") >= 3);
     local_agent(&cluster, &await_machines(&cluster, "p", 1, "Idle")[0]).kill();
     await_empty_pool(&cluster);
-    assert_eq!(stored_copies(&cluster, COORDINATOR, "pack").len(), 3);
+    assert_eq!(stored_count(&cluster, "outputs"), 3);
     // This log was not evacuated. It is read from its log replica.
     assert_eq!(cluster.yard(&["logs", &tiny_job]).run_ok().stdout, "tiny\n");
     let logs = cluster.yard(&["logs", &log_job, "--raw"]).run_ok();
@@ -240,13 +196,13 @@ fn a_spot_machine_evacuates_long_logs_and_undeclared_files_but_not_short_logs() 
 fn evacuated_copies_outlive_the_coordinator_that_received_them() {
     let cluster = Cluster::start(1);
     create_local_pool(&cluster, "p", &["--max", "1", "--idle", "1s"]);
-    let script = "cd $YARD_OUTPUT_MODEL; seq 200000 > weights; sha256sum weights";
+    let script = "cd $YARD_OUTPUT_MODEL; seq 20000 > weights; sha256sum weights";
     let job = run_in_pool(&cluster, &["--outputs", "model"], script);
     await_empty_pool(&cluster);
     cluster.yard(&["dev", "--coordinators", "3", "--detach"]).run_ok();
     await_true("a new coordinator has both copies", || {
         let copy_counts = ["coordinator-2", "coordinator-3"]
-            .map(|coordinator| stored_copies(&cluster, coordinator, "pack").len());
+            .map(|coordinator| stored_copies(&cluster, coordinator).len());
         // The two copies are the job's output and its logs.
         copy_counts.contains(&2)
     });

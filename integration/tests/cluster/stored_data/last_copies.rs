@@ -113,8 +113,9 @@ fn nodes_resend_lost_copies_and_commands_warn_about_last_copies() {
     snapshot_command(&fixture, "show", "incomplete.backup", &[])
         .run_expecting(INCOMPLETE_BACKUP_EXIT_CODE)
         .assert_stderr_has(&[&damage_message]);
+    // The damaged text is also in the full log, which `node rm` has moved.
     let status = fixture.yard(&["cluster", "status"]).run_ok();
-    assert!(status.stdout.contains(&format!("lost: 1 output (job {small_job})")), "{status}");
+    assert!(status.stdout.contains(&format!("lost: 2 outputs (job {small_job})")), "{status}");
     // The backup below succeeds only if this command has removed the job.
     fixture.yard(&["rm", &small_job.to_string(), "--yes"]).run();
     snapshot_command(&fixture, "save", "complete.backup", &[]).run_ok();

@@ -256,7 +256,9 @@ fn data_cases(Target { workspace, owner, job, .. }: &Target) -> Vec<Case> {
         }),
         case!(Hidden "DataService/List" ListDataRequest { workspace: workspace.clone() }),
         case!(Filtered "DataService/List" ListDataRequest {}),
-        case!(Hidden "DataService/Remove" RemoveDataRequest { name: Some(name_in(workspace)) }),
+        case!(Hidden "DataService/Remove" RemoveDataRequest {
+            request_id: fresh_request_id(), name: Some(name_in(workspace))
+        }),
         case!(Denied "DataService/Usage" StorageUsageRequest { user: owner.clone() }),
         case!(Filtered "DataService/Usage" StorageUsageRequest {}),
         case!(Hidden "FileService/ListTree" ListTreeRequest { place: Some(place) }),
