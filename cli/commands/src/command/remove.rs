@@ -107,7 +107,7 @@ async fn fetch_finished_job(
         ));
     }
     let mut job_to_remove = JobToRemove::new(&job, &response.spec);
-    if lists_undeclared_files {
+    if lists_undeclared_files && !job.archived {
         let outputs = inspect::outputs(session, &job, &response.spec, COLLECTION_TIMEOUT).await;
         job_to_remove.add_undeclared_files(&outputs);
     }

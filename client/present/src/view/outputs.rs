@@ -178,7 +178,7 @@ pub(super) fn no_copy_reason(row: &v1::JobOutput) -> String {
     if row.evacuation_pending {
         "it is copied to the coordinators before its pool removes the node".into()
     } else if row.copy_problem.is_empty() {
-        "no coordinator that is up has a copy".into()
+        "no coordinator that is up has a copy yet".into()
     } else {
         format!("{}; the node keeps trying", row.copy_problem)
     }
@@ -246,7 +246,7 @@ mod tests {
         let rows = [output_row("big", 1_200 << 20, 0), lost_node_row, model_row];
         let expected = "
 outputs
-  big    1.1GiB in 2 files, only on n3: no coordinator that is up has a copy
+  big    1.1GiB in 2 files, only on n3: no coordinator that is up has a copy yet
     yard files get 812:big
   gone   5MiB in 2 files, on 1 coordinator until 2027-01-15; n3: the node is gone
     yard files get 812:gone
