@@ -18,6 +18,7 @@
 //! | `member` | the work of every coordinator: leases, recent events, linearizable reads |
 //! | `leader` | the work of the leader: scheduler, autoscaler, time, failure detection, services |
 //! | `log_replicas`, `bundles` | log replicas, job code and output copies, outside the Raft log |
+//! | `stored_trees` | the owner of a stored copy, and the form in which it may be stored |
 //! | `checkpoint_copies`, `batch_copies` | which stored checkpoints and batches are still needed |
 //! | `checkpoint_tree` | the merged file list of a managed checkpoint's parts, and its cache |
 //! | `replication` | keeps enough copies of everything that is stored outside the Raft log |

@@ -1,12 +1,7 @@
-//! What the state says about the coordinators' copies, and the deletion of named data that it no
-//! longer lists (docs/adr/storage.md).
+//! What the state says about the coordinators' copies (docs/adr/storage.md).
 
-use crate::member::LocalCoordinator;
-use std::collections::BTreeSet;
-use std::sync::Arc;
 use yard_common::id::PrincipalId;
-use yard_coordinator_files::bundles::{BundleError, CopyLabel};
-use yard_coordinator_files::limits::UNFINISHED_UPLOAD_RETENTION_MS;
+use yard_coordinator_files::bundles::CopyLabel;
 use yard_core::feature;
 use yard_core::state::State;
 
@@ -22,46 +17,5 @@ pub(crate) fn owner_of(state: &State, label: &CopyLabel) -> Option<PrincipalId> 
             state.data.refers_to(owner, &manifest_hash).then_some(owner)
         }
         None => Some(state.jobs.get(label.job)?.owner),
-    }
-}
-
-/// Deletes the copies of named data that no version refers to.
-///
-/// A copy is stored before its version is committed. So one that this process has never seen in the
-/// state stays for as long as an unfinished upload. Storing the same files again renews the time.
-#[derive(Default)]
-pub(crate) struct DataSweeper {
-    /// The copies that a version referred to, each with the time at which it was stored.
-    once_listed: BTreeSet<(CopyLabel, u64)>,
-}
-
-impl DataSweeper {
-    pub(crate) async fn sweep(&mut self, local: &LocalCoordinator) -> Result<(), BundleError> {
-        let copies = local.output_copies.labels_with_times(CopyLabel::is_data).await?;
-        self.once_listed.retain(|copy| copies.binary_search(copy).is_ok());
-        let (_, state) = local.raft.state();
-        let now_wall_ms = local.env.wall_ms();
-        let mut unused = BTreeSet::new();
-        for copy in copies {
-            let is_old = now_wall_ms.saturating_sub(copy.1) > UNFINISHED_UPLOAD_RETENTION_MS;
-            if owner_of(&state, &copy.0).is_some() {
-                self.once_listed.insert(copy);
-            } else if is_old || self.once_listed.contains(&copy) {
-                unused.insert(copy);
-            }
-        }
-        if unused.is_empty() {
-            return Ok(());
-        }
-        // The state of a partitioned coordinator may lack a version.
-        let Ok(index) = local.read_index.fetch().await else { return Ok(()) };
-        let (applied_index, state): (_, Arc<State>) = local.raft.state();
-        let should_remove = move |label: &CopyLabel, stored_wall_ms| {
-            label.is_data()
-                && applied_index >= index
-                && owner_of(&state, label).is_none()
-                && unused.contains(&(label.clone(), stored_wall_ms))
-        };
-        local.output_copies.remove_copies_if(should_remove).await
     }
 }

@@ -11,6 +11,7 @@
 //! | [`atomic_file`] | atomic creation of a file |
 //! | [`archive`] | a directory as one byte stream |
 //! | [`download`] | merges the directories of several nodes into one local tree |
+//! | `links` | resolves and rewrites the targets of symlinks |
 //! | `limits` | the limits that this crate enforces |
 //! | [`digest`] | incremental SHA-256 |
 //! | [`config`] | configuration files, with all problems reported together |
@@ -36,6 +37,7 @@ pub mod fd_limit;
 pub mod files;
 pub mod identity;
 mod limits;
+mod links;
 pub mod logging;
 pub mod mask;
 pub mod ownership;

@@ -44,7 +44,6 @@ pub mod mutants;
 pub mod net;
 pub mod observer;
 pub mod operator_changes;
-pub mod output_copies;
 pub mod overload;
 pub mod partitions;
 pub mod pools;

@@ -3,12 +3,14 @@
 //!
 //! In the simulator, a *machine* is any node's computer, and a *member* is a coordinator.
 
+mod copy_wait;
+
+use self::copy_wait::CopyWait;
 use crate::clock::{Micros, US_PER_MS};
 use crate::machine::PowerState;
 use crate::machine_faults::MachineFaultKind;
 use crate::managed_checkpoints::CheckpointWorker;
 use crate::message::{AgentWork, Event, Hello, Message, Party};
-use crate::output_copies::CopyWait;
 use crate::relay::Route;
 use crate::world::World;
 use std::collections::BTreeMap;

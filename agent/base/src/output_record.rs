@@ -18,8 +18,8 @@ const LOCK_RETRY_INTERVAL: Duration = Duration::from_millis(10);
 /// The outputs of one attempt that are stored on this node.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct OutputRecord {
-    /// Until when the attempt's directory is guaranteed to stay, in milliseconds since 1970. Outputs
-    /// stay longer, until they are released or expire.
+    /// Until when the attempt's directory is guaranteed to stay, in milliseconds since 1970.
+    /// Outputs stay longer, until they are released or expire.
     #[n(0)]
     pub kept_until_wall_ms: u64,
     /// The assignment that ran the attempt.
@@ -59,8 +59,8 @@ pub struct DeclaredOutput {
     /// When the output is deleted, in milliseconds since 1970; `None` for never.
     #[n(4)]
     pub expires_at_wall_ms: Option<u64>,
-    /// Whether the node may delete the output with the logs: two coordinators or the bucket have it,
-    /// or its job was removed.
+    /// Whether the node may delete the output with the logs: two coordinators or the bucket have
+    /// it, or its job was removed.
     #[n(5)]
     #[cbor(default)]
     pub is_released: bool,

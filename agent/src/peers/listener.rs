@@ -12,7 +12,6 @@ use crate::limits::{
     CONCURRENT_IMAGE_LAYERS_MAX, PEER_DOWNLOADS_MAX, STREAM_QUEUE_LEN_MAX,
     STREAMS_PER_CONNECTION_MAX,
 };
-use crate::trees::NodeTrees;
 use std::io;
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -61,8 +60,14 @@ pub(crate) struct PeerListener {
 pub(crate) struct ServedContent {
     pub(crate) images: Arc<ImageManager>,
     pub(crate) checkpoints: Arc<ArchiveStore>,
-    pub(crate) trees: Arc<NodeTrees>,
+    pub(crate) segments: SegmentServer,
 }
+
+/// Streams a segment of a tree. The permit counts against the limit of concurrent readers.
+type SegmentServer = Box<
+    dyn Fn(FetchSegmentRequest, OwnedSemaphorePermit) -> Result<PieceStream, Status> + Send + Sync,
+>;
+type PieceStream = ReceiverStream<Result<ContentPiece, Status>>;
 
 /// Why the agent cannot listen.
 #[derive(Debug, thiserror::Error)]
@@ -102,14 +107,14 @@ impl PeerListener {
         stop: CancellationToken,
     ) {
         let PeerListener { incoming, tls } = self;
-        let ServedContent { images, checkpoints, trees } = content;
+        let ServedContent { images, checkpoints, segments } = content;
         let blob_download_permits =
             Arc::new(Semaphore::new(PEER_DOWNLOADS_MAX * CONCURRENT_IMAGE_LAYERS_MAX));
         let service = PeerServer {
             paths,
             images,
             checkpoints,
-            trees,
+            segments,
             chunk_download_permits: Arc::new(Semaphore::new(PEER_CHECKPOINT_DOWNLOADS_MAX)),
             arbiter,
             blob_download_permits,
@@ -158,7 +163,7 @@ struct PeerServer {
     paths: Paths,
     images: Arc<ImageManager>,
     checkpoints: Arc<ArchiveStore>,
-    trees: Arc<NodeTrees>,
+    segments: SegmentServer,
     arbiter: Arbiter,
     /// Limits the concurrent downloads of chunks of checkpoints, code and inputs from this node.
     chunk_download_permits: Arc<Semaphore>,
@@ -230,8 +235,8 @@ fn authenticate_request<T>(request: &Request<T>) -> Result<NodeId, Status> {
 #[tonic::async_trait]
 impl PeerService for PeerServer {
     type LinkStream = Pin<Box<dyn Stream<Item = Result<TunnelChunk, Status>> + Send>>;
-    type FetchBlobStream = ReceiverStream<Result<ContentPiece, Status>>;
-    type FetchSegmentStream = Self::FetchBlobStream;
+    type FetchBlobStream = PieceStream;
+    type FetchSegmentStream = PieceStream;
     type FetchCheckpointPartStream =
         Pin<Box<dyn Stream<Item = Result<ContentPiece, Status>> + Send>>;
 
@@ -275,7 +280,7 @@ impl PeerService for PeerServer {
     ) -> Result<Response<Self::FetchSegmentStream>, Status> {
         authenticate_request(&request)?;
         let permit = acquire_permit(&self.chunk_download_permits)?;
-        Ok(Response::new(self.trees.serve(request.into_inner(), permit)?))
+        Ok(Response::new((self.segments)(request.into_inner(), permit)?))
     }
 
     async fn vouch(

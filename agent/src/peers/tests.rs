@@ -303,8 +303,10 @@ async fn a_cached_segment_is_served_only_to_nodes_with_the_serving_name_of_its_t
     let (tree, other_tree, id) = ([1; 32], [2; 32], [3; 32]);
     let name = hex(&Manifest::hash_of(&[&b"user 1"[..], &id].concat()));
     std::fs::write(trees::open_entry(&paths, &tree).unwrap().join(name), "segment").unwrap();
-    let content = served_content(&paths);
-    let node_trees = Arc::clone(&content.trees);
+    let mut content = served_content(&paths);
+    let node_trees = NodeTrees::new(&paths, Arc::new(CacheManager::new(&paths, None)));
+    let served_trees = Arc::clone(&node_trees);
+    content.segments = Box::new(move |request, permit| served_trees.serve(request, permit));
     let certificate_source = ("/nowhere".into(), watch::Sender::new(0).subscribe());
     let arbiter = unconfigured_arbiter(&paths);
     tokio::spawn(listener.run(paths, content, arbiter, certificate_source, stop.clone()));
@@ -340,6 +342,6 @@ fn image_manager(paths: &Paths) -> Arc<ImageManager> {
 
 fn served_content(paths: &Paths) -> super::ServedContent {
     let checkpoints = crate::checkpoints::NodeCheckpoints::new(paths).store.clone();
-    let trees = NodeTrees::new(paths, Arc::new(CacheManager::new(paths, None)));
-    super::ServedContent { images: image_manager(paths), checkpoints, trees }
+    let segments = Box::new(|_, _| Err(tonic::Status::not_found("no segment")));
+    super::ServedContent { images: image_manager(paths), checkpoints, segments }
 }

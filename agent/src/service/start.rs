@@ -554,12 +554,13 @@ impl Startup {
     ) {
         let stop = self.tasks.stop_token();
         if let Some(Ok(listener)) = self.listener.take() {
+            let trees = session.trees.clone();
             let server = listener.run(
                 session.paths.clone(),
                 ServedContent {
                     images: session.images.clone(),
                     checkpoints: session.checkpoints.store.clone(),
-                    trees: session.trees.clone(),
+                    segments: Box::new(move |request, permit| trees.serve(request, permit)),
                 },
                 session.arbiter.clone(),
                 (

@@ -2,7 +2,6 @@
 
 use crate::context::{Context, Contexts, Environment, SelectedContext};
 use crate::error::{Error, ErrorKind};
-use crate::files::data::UploadProgress;
 use crate::notice::Notice;
 use crate::{coordinator_cache, credential};
 use std::fmt;
@@ -77,6 +76,18 @@ pub struct Cluster {
     coordinator_cache_dir: Option<PathBuf>,
     /// The Tokio task that renews the certificate. It is aborted when the last clone is dropped.
     _renewal_task: Arc<JoinSet<()>>,
+}
+
+/// The progress of an upload of named data, which first hashes the files and then sends them.
+#[derive(Clone, Copy, Debug)]
+#[non_exhaustive]
+pub struct UploadProgress {
+    /// Whether the hashing has finished.
+    pub is_sending: bool,
+    /// The bytes that were hashed, or sent.
+    pub bytes: u64,
+    /// The bytes to hash, or to send.
+    pub total_bytes: u64,
 }
 
 impl Cluster {

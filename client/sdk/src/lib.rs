@@ -90,10 +90,10 @@ pub mod usage;
 #[doc(hidden)]
 pub mod wait;
 
-pub use cluster::{Cluster, ConnectOptions, now_wall_ms};
+pub use cluster::{Cluster, ConnectOptions, UploadProgress, now_wall_ms};
 pub use draft::{JobFields, JobSource};
 pub use error::{Error, ErrorKind};
-pub use files::data::{DownloadedData, NamedData, StoredData, UploadProgress};
+pub use files::data::{DownloadedData, NamedData, StoredData};
 pub use files::download::Summary;
 pub use follow::LogFollower;
 pub use job::Job;

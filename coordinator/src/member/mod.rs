@@ -13,6 +13,7 @@ pub(crate) mod read_index;
 pub(crate) mod recent_events;
 pub(crate) mod removed_jobs;
 pub(crate) mod superseded;
+mod unused_data;
 pub(crate) mod user_limits;
 
 use self::catch_up::CatchUp;

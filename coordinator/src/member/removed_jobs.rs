@@ -7,7 +7,7 @@
 //! `FINISHED_JOB_RETENTION_MS`.
 
 use super::LocalCoordinator;
-use crate::stored_trees::DataSweeper;
+use super::unused_data::DataSweeper;
 use crate::{batch_copies, checkpoint_copies};
 use parking_lot::Mutex;
 use std::collections::BTreeSet;

@@ -2,7 +2,7 @@
 
 use super::{ArchiveError, Attributes, ContentId, Entry, EntryKind, Manifest, Segment, hash_files};
 use crate::digest::Hash;
-use crate::download::make_target_relative;
+use crate::links::make_target_relative;
 use std::collections::HashMap;
 use std::ffi::OsStr;
 use std::fs::{self, File, Metadata};

@@ -1,11 +1,11 @@
 //! Finds a path on the nodes. Agents never follow a job's symlinks, so this module resolves them,
 //! one component at a time.
 
-use super::links::path_components;
 use super::{
     DownloadError, FileAttributes, RemoteDirectory, RemoteEntry, RemoteEntryKind, RemoteError,
     join_relative, split_parent,
 };
+use crate::links::path_components;
 use futures_util::{StreamExt, stream};
 
 /// The most symlinks that are followed for one path, as in Linux.

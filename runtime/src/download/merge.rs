@@ -7,7 +7,6 @@
 use super::batches::{
     BatchResults, Comparisons, PlannedFile, compare_in_batches, download_in_batches, run_blocking,
 };
-use super::links::safe_target;
 use super::local_tree::{LocalTree, PARTIAL_SUFFIX, check_space, has_same_content};
 use super::progress::ProgressMeter;
 use super::scan::{DownloadItem, node_suffix, scan};
@@ -15,6 +14,7 @@ use super::{
     DownloadError, DownloadOptions, DownloadReport, LocatedEntry, RemoteDirectory, RemoteError,
     join_relative, split_parent,
 };
+use crate::links::safe_target;
 use futures_util::{StreamExt, stream};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;

@@ -2,7 +2,7 @@
 //! `yard files get`, `yard run --fetch` and inputs that name another job's output all use it.
 //!
 //! - `locate` finds a path on the nodes, and follows symlinks that stay inside the root.
-//! - `scan` lists the directory of each node, and `links` decides which symlinks are kept.
+//! - `scan` lists the directory of each node, and `crate::links` decides which symlinks are kept.
 //! - `merge` decides where each entry is stored, and `local_tree` writes to the local disk.
 //! - `batches` transfers many small files per call, and `progress` measures the transfer.
 //! - `attributes` sets modes and modification times.
@@ -14,21 +14,21 @@
 mod attributes;
 mod batches;
 mod diagnostic;
-mod links;
 mod local_tree;
 mod locate;
 mod merge;
 mod progress;
 mod scan;
 
+pub use crate::links::make_target_relative;
 pub use attributes::FileAttributes;
-pub use links::make_target_relative;
 pub use local_tree::{PARTIAL_SUFFIX, download_file, flush_file_system, partial_file_path};
 pub use locate::{LocatedEntry, locate};
 pub use merge::{download, download_and_list};
 pub use progress::DownloadProgress;
 
 use crate::digest::Hash;
+use crate::links::split_parent;
 use bytes::Bytes;
 use futures_util::StreamExt;
 use futures_util::stream::{self, LocalBoxStream};
@@ -225,11 +225,6 @@ pub fn join_relative(directory: &str, path: &str) -> String {
         ("", other_path) | (other_path, "") => other_path.to_string(),
         _ => format!("{directory}/{path}"),
     }
-}
-
-/// Splits a path into its parent directory and its last component.
-fn split_parent(path: &str) -> (&str, &str) {
-    path.rsplit_once('/').unwrap_or(("", path))
 }
 
 #[cfg(test)]

@@ -1,11 +1,11 @@
 //! Lists everything below a directory on one node.
 
-use super::links::resolve_target;
 use super::locate::{PAGE_ENTRIES_MAX, locate};
 use super::{
     DownloadError, DownloadReport, FileAttributes, ListingPage, RemoteDirectory, RemoteEntry,
     RemoteEntryKind, RemoteError, join_relative,
 };
+use crate::links::resolve_target;
 use futures_util::StreamExt;
 use std::collections::BTreeMap;
 use yard_common::limits::{TRANSFER_DEPTH_MAX, TRANSFER_FILES_MAX};

@@ -11,7 +11,8 @@
 //! The attempt's directory normally expires when the guarantee ends. If `logs.keep` is longer than
 //! `FINISHED_JOB_RETENTION_MS`, the directory stays for the extra time too, without a guarantee.
 //! *Undeclared files*, which the job wrote outside its outputs, have their own expiry time. So may
-//! an output. One that is not yet *released* (see [`OutputRecord::held_outputs`]) outlives the logs.
+//! an output. One that is not yet *released* (see [`OutputRecord::held_outputs`]) outlives the
+//! logs.
 //!
 //! A finished attempt is *removable* if it has only logs, or if its guarantee has ended. When the
 //! disk fills up, removable attempts are removed early, oldest first.

@@ -408,7 +408,8 @@ impl BundleStore {
     }
 
     /// Removes the copies for which `should_remove` returns true, given the label and the time at
-    /// which the copy was stored. Releases the lock between batches, so that other calls can proceed.
+    /// which the copy was stored. Releases the lock between batches, so that other calls can
+    /// proceed.
     pub async fn remove_copies_if(
         &self,
         should_remove: impl Fn(&CopyLabel, u64) -> bool + Send + 'static,

@@ -436,7 +436,8 @@ impl Index {
         }
         self.files_to_delete.push(bundle.file.name.clone());
         if let Some(copy) = &bundle.copy {
-            // While the directory is being scanned, a copy that needs the segments may be yet to come.
+            // While the directory is being scanned, a copy that needs the segments may be yet to
+            // come.
             self.release_segments(bundle.owner, &copy.segments, self.directory.is_some());
         }
     }

@@ -205,7 +205,6 @@ impl Api {
         upload_manifest: &UploadManifest,
     ) -> Result<Upload, BundleError> {
         let begin = || {
-            
             self.code_bundles.begin_upload(
                 user,
                 upload_manifest.encoded.clone(),
@@ -276,7 +275,7 @@ impl Api {
         };
         let contents = self.parse_manifest(head.manifest.clone()).await?.contents();
         let contents = contents_at(&contents, &head.content_indexes);
-        
+
         let mut upload = self
             .code_bundles
             .begin_upload(PrincipalId(head.owner_id), head.manifest, contents)

@@ -34,8 +34,8 @@ impl AttemptLocation {
 }
 
 impl Api {
-    /// Like [`Api::locate_attempt`], but also finds an attempt that has left the attempt history, if
-    /// the coordinators store its outputs.
+    /// Like [`Api::locate_attempt`], but also finds an attempt that has left the attempt history,
+    /// if the coordinators store its outputs.
     pub(crate) async fn locate_files(
         &self,
         view: &View,

@@ -92,8 +92,8 @@ impl Api {
         Ok(PutOutputResponse { uses_bucket: true, chunk_url, ..Default::default() })
     }
 
-    /// Stores the stub of an uploaded object. The checksums of its blocks begin in `following_data`,
-    /// and continue in `messages`.
+    /// Stores the stub of an uploaded object. The checksums of its blocks begin in
+    /// `following_data`, and continue in `messages`.
     pub(super) async fn receive_stub(
         &self,
         (admission, quota): (EvacuatedCopy, EvacuationQuota),

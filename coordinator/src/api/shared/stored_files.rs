@@ -159,8 +159,8 @@ impl StoredPath {
 }
 
 impl Api {
-    /// Validates the label of an uploaded copy. Returns the owner of its job, and the lowest rank on
-    /// the label's node. Fails unless the attempt ran there.
+    /// Validates the label of an uploaded copy. Returns the owner of its job, and the lowest rank
+    /// on the label's node. Fails unless the attempt ran there.
     pub(super) async fn authorize_copy_of_attempt(
         &self,
         label: &CopyLabel,

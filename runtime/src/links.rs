@@ -4,13 +4,12 @@
 //! the link has parent directories. Those parents are real directories, so no chain of such links
 //! can leave the downloaded tree.
 
-use super::split_parent;
 use std::path::{Path, PathBuf};
 
 /// Returns the path that a link points to, relative to the root of the remote directory. Returns
 /// `None` if the target leaves that root. Also returns `None` if a `..` in the target comes right
 /// after another symlink, since that cannot be resolved from the text alone.
-pub(super) fn resolve_target(
+pub(crate) fn resolve_target(
     link_path: &str,
     target: &str,
     is_link: impl Fn(&str) -> bool,
@@ -33,7 +32,7 @@ pub(super) fn resolve_target(
 /// Returns the target to write for a link that must resolve to `resolved_path`. This is
 /// `original_target` if it has `..` only at its start and resolves to that path, and otherwise the
 /// shortest relative path.
-pub(super) fn safe_target(link_path: &str, resolved_path: &str, original_target: &str) -> String {
+pub(crate) fn safe_target(link_path: &str, resolved_path: &str, original_target: &str) -> String {
     let has_inner_dot_dot = path_components(original_target)
         .skip_while(|component| *component == "..")
         .any(|component| component == "..");
@@ -66,8 +65,13 @@ fn path_between(directory: &Path, target: &Path) -> PathBuf {
 }
 
 /// The components of a path, without empty ones and `.`.
-pub(super) fn path_components(path: &str) -> impl DoubleEndedIterator<Item = &str> {
+pub(crate) fn path_components(path: &str) -> impl DoubleEndedIterator<Item = &str> {
     path.split('/').filter(|component| !matches!(*component, "" | "."))
+}
+
+/// Splits a path into its parent directory and its last component.
+pub(crate) fn split_parent(path: &str) -> (&str, &str) {
+    path.rsplit_once('/').unwrap_or(("", path))
 }
 
 #[cfg(test)]
