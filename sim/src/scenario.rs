@@ -83,6 +83,12 @@ impl Scenario {
         FeatureLevel(FEATURE_LEVEL_MAX.0 - u32::from(is_one_level_behind))
     }
 
+    /// Whether the copies of outputs take time. In the other runs they are made at once.
+    #[must_use]
+    pub fn has_slow_copies(&self) -> bool {
+        self.seed % 16 == 12
+    }
+
     /// Draws the scenario of a seed.
     #[must_use]
     pub fn new(seed: u64) -> Scenario {

@@ -47,7 +47,7 @@ impl World {
         let wait = agent.copy_waits.entry(id).or_insert(new_wait);
         let elapsed_us = self.now_us - wait.since_us;
         let choice = (id.allocation.0 as usize + machine_index) % COPY_DURATIONS_MS.len();
-        if elapsed_us >= COPY_DURATIONS_MS[choice] * US_PER_MS {
+        if !self.scenario.has_slow_copies() || elapsed_us >= COPY_DURATIONS_MS[choice] * US_PER_MS {
             self.ground_truth.copied_outputs.insert((machine_index, id));
             return false;
         }
