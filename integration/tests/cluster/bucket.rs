@@ -22,8 +22,7 @@ command: |
   yard report --checkpoint weights --step 7
   exec sleep 1000
 "#;
-/// Writes 41 hard links to one file of 6.9 MB. Each link counts at full size, so the output exceeds
-/// 256 MiB and is copied to the bucket. Its archive stores the file only once.
+/// Writes 41 hard links to one file of 6.9 MB. Its archive stores the file only once.
 const LARGE_OUTPUT_SCRIPT: &str =
     "cd $YARD_OUTPUT_MODEL; seq 1000000 > weights; for n in $(seq 40); do ln weights $n; done";
 /// Shortens the time until unused objects are deleted. Tests apply this setting only after their
@@ -221,7 +220,7 @@ fn a_large_output_is_copied_soon_after_the_bucket_admits_uploads() {
     fixture.restart_with(NO_EXTRA_SETTINGS);
     let args = ["--outputs=model", "--", "bash", "-ec", LARGE_OUTPUT_SCRIPT];
     let job = fixture.cluster.submit(&args);
-    await_true("the copy fails", || fixture.log_of("n1").contains("cannot copy a job's results"));
+    fixture.await_stdout(&["why", &job.to_string()], &["cannot copy model"]);
     fs::write(fixture.server.credentials_file(), credentials).unwrap();
     await_true("the output is copied", || fixture.cluster.job(job)["outputs"][0]["copies"] == 1);
 }
