@@ -249,7 +249,8 @@ fn a_large_input_comes_from_the_bucket_and_its_damaged_chunks_from_the_node() {
     let chunk_paths = fixture.chunks_of(&job.to_string());
     fixture.server.corrupt(chunk_paths.iter().find(|path| path.ends_with("/00000001")).unwrap());
     read_as_input();
-    assert_eq!(fixture.log_of("n1").matches("a downloaded segment is damaged").count(), 1);
+    // The node tries the bucket twice.
+    assert_eq!(fixture.log_of("n1").matches("a downloaded segment is damaged").count(), 2);
 }
 
 #[test]

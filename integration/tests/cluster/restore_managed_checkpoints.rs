@@ -424,8 +424,9 @@ fn snapshots_share_unchanged_files_on_coordinators_and_survive_a_restore() {
         paths.filter(|path| path.extension().is_some_and(|end| end == "pack")).collect::<Vec<_>>()
     };
     assert_eq!(large_file_count(bundles()), 1);
-    // Each of the three kept snapshots has its own archive, and one for `last`.
-    await_true("the archives of dropped snapshots are deleted", || bundles().len() == 7);
+    // Each of the three kept snapshots has its own archive, and one for `last`. That and the
+    // archive of `base` have a segment each.
+    await_true("the archives of dropped snapshots are deleted", || bundles().len() == 11);
 
     for (source, target) in [("n1", "from-node"), (COORDINATOR, "from-coordinator")] {
         let directory = cluster.dev_path(source).display().to_string();

@@ -375,10 +375,8 @@ fn check_backup_includes_evacuated_copies(cluster: &Cluster, job: u64) {
     let path = |name: &str| cluster.home.path(name).display().to_string();
     let backup_without_copies =
         cluster.yard(&["cluster", "snapshot", "save", &path("small"), "--no-copies"]).run_ok();
-    backup_without_copies.assert_stderr_has(&[
-        &format!("output copies of job {job}"),
-        "a restore LOSES these files",
-    ]);
+    backup_without_copies
+        .assert_stderr_has(&[&format!("output copies of job {job}"), "A restore LOSES the files"]);
     cluster.yard(&["cluster", "snapshot", "save", &path("full")]).run_ok();
     cluster.kill(COORDINATOR);
     fs::remove_dir_all(cluster.dev_path(COORDINATOR)).expect("the path exists");
@@ -391,7 +389,7 @@ fn check_backup_includes_evacuated_copies(cluster: &Cluster, job: u64) {
     cluster.start_stopped_daemons();
     assert!(yard_line(cluster, &format!("logs {job}")).run().stdout.contains("before"));
     let show_result = yard_line(cluster, &format!("show {job}")).run_ok();
-    assert!(show_result.stdout.contains("on 1 coordinator until"), "{show_result}");
+    assert!(show_result.stdout.contains("on 1 coordinator, moved from"), "{show_result}");
 }
 
 /// The job must be able to connect even though the socket's real path, in the data directory of a
