@@ -37,8 +37,8 @@ if [ -n "$YARD_INPUT_OUT" ]; then cp "$YARD_INPUT_OUT/$part" "$YARD_OUTPUT_OUT"
 else lines "$1" >"$YARD_OUTPUT_OUT/$part"; fi
 "#;
 
-/// Prints the contents of a large output, in which no two segments are equal.
-const LARGE_OUTPUT: &str = "seq 99999999 | head -c 260M";
+/// Prints the contents of an output of 264 MiB, in which no two segments are equal.
+const LARGE_OUTPUT: &str = "seq 32000000";
 
 const SCORER: &str = "import json, sys, time
 for line in sys.stdin:
