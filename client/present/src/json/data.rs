@@ -111,15 +111,14 @@ pub struct StoredItem {
 
 impl From<&v1::StoredItem> for StoredItem {
     fn from(item: &v1::StoredItem) -> Self {
-        let job_id = Some(item.job_id).filter(|id| *id > 0);
         let (name, workspace) = (shell_quote(&item.name), shell_quote(&item.workspace));
         Self {
-            job_id,
+            job_id: item.job_id,
             name: item.name.clone(),
             workspace: item.workspace.clone(),
             size_bytes: item.size_bytes,
             stored_wall_ms: item.stored_wall_ms,
-            remove_command: match job_id {
+            remove_command: match item.job_id {
                 Some(id) => format!("yard rm {id}"),
                 None => format!("yard data rm {name} --workspace {workspace}"),
             },

@@ -45,7 +45,7 @@ impl Api {
             let Some(job) = state.jobs.get(id) else { continue };
             let (name, workspace) = (job.compiled.name.to_string(), workspace_name(job.workspace));
             usage.items.push(v1::StoredItem {
-                job_id: id.0,
+                job_id: Some(id.0),
                 name,
                 workspace,
                 size_bytes,
@@ -54,7 +54,7 @@ impl Api {
         }
         let versions = state.data.iter().filter(|(_, _, version)| version.tree.owner == owner);
         usage.items.extend(versions.map(|(workspace, key, version)| v1::StoredItem {
-            job_id: 0,
+            job_id: None,
             name: format!("{}@{}", key.name, key.number),
             workspace: workspace_name(workspace),
             size_bytes: version.tree.size_bytes,

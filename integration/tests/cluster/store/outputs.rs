@@ -95,6 +95,7 @@ fn an_output_that_equals_its_checkpoint_and_its_name_are_stored_once_and_freed_l
     await_true("the checkpoint is durable", || {
         cluster.json(&["data", "usage"])["items"][0]["size_bytes"].as_u64() > Some(40 << 20)
     });
+    cluster.yard(&["data", "usage"]).run_ok().assert_stdout_has(&["yard rm 0"]);
     cluster.yard(&["data", "put", "best", &format!("{id}:model")]).run_ok();
     assert_eq!(mib_in(&store), 20);
     let file_count = || fs::read_dir(&store).unwrap().count();
