@@ -261,7 +261,7 @@ fn soak(seed: u64) {
     }
     assert!(bucket.as_ref().is_none_or(|bucket| !bucket.chunk_paths().is_empty()));
     let absent = rng.choose(&hosts.coordinator_ids().collect::<Vec<_>>()).expect("there are three");
-    hosts.switch_coordinator_off(absent);
+    hosts.kill_coordinator(absent);
     large_jobs.iter().for_each(|(id, round)| check_large_job(&hosts, id, *round));
     for round in 0..ROUND_COUNT {
         let (version, path) =
@@ -275,7 +275,7 @@ fn soak(seed: u64) {
         let directory = download(&hosts, &format!("{id}:results"));
         assert_scores(&read(&directory.path().join("results/results.jsonl")));
     }
-    hosts.switch_coordinator_on(absent);
+    hosts.start_coordinator(absent);
     let other_ids = scoring_jobs.iter().chain(large_jobs.iter().map(|(id, _)| id));
     for id in jobs.iter().map(|job| &job.id).chain(other_ids) {
         // The command names the erased nodes, on which it cannot delete anything.
