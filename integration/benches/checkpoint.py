@@ -1,6 +1,6 @@
 """Measures managed checkpoints: copies, restores, the daemons' memory, and the cost to training.
 
-usage: checkpoint.py YARD
+usage: checkpoint.py YARD COPY_LIMIT
 
 A coordinator and its agents run on loopback, and share one disk. $YARD_CHECKPOINT_MIB lists the
 sizes of the checkpoint; the default is "1024 4096".
@@ -23,12 +23,11 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from checkpoint_job import BASELINE_SECONDS, write_checkpoint
+from checkpoint_job import BASELINE_SECONDS
 from dev_cluster import figure
-from tar_over_tls import seconds_to_copy
 
 TIMEOUT_SECONDS = 900
-POLL_SECONDS = 0.1
+POLL_SECONDS = 0.05
 
 
 @dataclass
@@ -129,6 +128,11 @@ class Cluster:
                     ticks += sum(map(int, fields[11:15]))
         return ticks / os.sysconf("SC_CLK_TCK")
 
+    def written_mib(self, name: str) -> float:
+        """What a daemon and its finished helpers have written to disk."""
+        counters = Path(f"/proc/{self.daemons[name].pid}/io").read_text()
+        return int(counters.split("\nwrite_bytes:")[1].split()[0]) / (1 << 20)
+
     def peak_memory_mib(self, name: str) -> float:
         status = Path(f"/proc/{self.daemons[name].pid}/status").read_text()
         return int(status.split("VmHWM:")[1].split()[0]) / 1024
@@ -200,16 +204,16 @@ def seconds_to_resume(cluster: Cluster) -> float:
     return max(event_times(cluster, "resumed")) - start
 
 
-def seconds_for_cp_and_tar(size_mib: int) -> tuple[float, float]:
-    """Each copy is flushed to disk."""
+def measure_control(control: str, size_mib: int, prefix: str) -> None:
     with tempfile.TemporaryDirectory(prefix="yard-bench-") as directory:
-        source = Path(directory, "source")
-        write_checkpoint(source, size_mib)
-        start = time.monotonic()
-        subprocess.run(["cp", "-r", source, Path(directory, "copy")], check=True)
-        subprocess.run(["sync", "--file-system", directory], check=True)
-        cp_seconds = time.monotonic() - start
-        return cp_seconds, seconds_to_copy(source, Path(directory, "destination"), flush=True)
+        with Path(directory, "source").open("wb") as file:
+            file.writelines(os.urandom(1 << 20) for _ in range(size_mib))
+        os.sync()
+        start = os.times()
+        subprocess.run([control, "source", "copy"], cwd=directory, check=True)
+        end = os.times()
+    figure(f"{prefix}_control", end.elapsed - start.elapsed, "s")
+    figure(f"{prefix}_control_cpu", sum(end[2:4]) - sum(start[2:4]), "s")
 
 
 def measure_copies(program: str, size_mib: int, prefix: str) -> None:
@@ -218,6 +222,9 @@ def measure_copies(program: str, size_mib: int, prefix: str) -> None:
         figure(f"{prefix}_until_safe", times.safe - times.reported, "s")
         figure(f"{prefix}_until_safe_cpu", times.cpu_seconds_until_safe, "s")
         figure(f"{prefix}_until_durable", times.durable - times.reported, "s")
+        figure(f"{prefix}_bytes_written", 1 + cluster.written_mib("origin") / size_mib, "x")
+        used_mib = subprocess.check_output(["du", "-sm", cluster.home / "origin"]).split()[0]
+        figure(f"{prefix}_disk_use", int(used_mib) / size_mib, "x")
         suspend(cluster, ["replica"])
         figure(f"{prefix}_restore_on_same_node", seconds_to_resume(cluster), "s")
         cluster.add_node("newcomer")
@@ -246,13 +253,11 @@ def measure_slowdown(program: str, size_mib: int) -> None:
 
 
 def main() -> None:
-    (program,) = sys.argv[1:]
+    program, control = sys.argv[1:]
     sizes_mib = [int(size) for size in os.environ.get("YARD_CHECKPOINT_MIB", "1024 4096").split()]
     for size_mib in sizes_mib:
         prefix = f"checkpoint_{size_mib}mib"
-        cp_seconds, tar_seconds = seconds_for_cp_and_tar(size_mib)
-        figure(f"{prefix}_cp", cp_seconds, "s")
-        figure(f"{prefix}_tar_over_tls", tar_seconds, "s")
+        measure_control(control, size_mib, prefix)
         measure_copies(program, size_mib, prefix)
     measure_slowdown(program, sizes_mib[0])
 

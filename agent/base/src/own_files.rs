@@ -56,7 +56,7 @@ pub const RECEIPTS: Layout = &[File("#.#.#")];
 /// `trees`, in which agents up to 0.26.0 cached code.
 pub const CODE_BUNDLES: Layout = &[Tree("<32>"), File("<64> | <64>.<16>.part")];
 /// The archives in `checkpoints`.
-pub const CHECKPOINT_ARCHIVE_NAMES: &str = "<64> | new-<16>-<16> | partial-<64>";
+pub const CHECKPOINT_ARCHIVE_NAMES: &str = "<64> | borrowed-<64> | new-<16>-<16> | partial-<64>";
 /// The directories in `checkpoints`: captures, and the downloaded contents of restores.
 pub const CHECKPOINT_DIRECTORY_NAMES: &str = "new-<16>-<16> | restore-#-#-#";
 /// `cache`: a directory for each kind of entry.

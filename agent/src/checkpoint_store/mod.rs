@@ -2,12 +2,18 @@
 //! its manifest, and that only the agent can read. One more file, the [`NodeIndex`], describes
 //! them.
 //!
+//! - `stored` reads an archive, which may have borrowed files. `loans` protects those.
+//! - `partial` keeps unfinished downloads.
+//!
 //! **Invariant.** A file gets its final name only when it is completely written. The node's own
 //! captures are not flushed, so a crash may damage them. Every reader verifies the hashes.
 
+mod loans;
 mod partial;
+mod stored;
 
 pub(crate) use partial::Partial;
+pub(crate) use stored::StoredArchive;
 
 use futures_util::StreamExt;
 use futures_util::stream::BoxStream;
@@ -15,9 +21,10 @@ use nix::fcntl::OFlag;
 use parking_lot::{Mutex, MutexGuard};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, DirBuilder, File, Permissions};
-use std::io::{self, Read, Seek, SeekFrom};
+use std::io;
+use std::ops::Range;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt, fchown};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use tokio::sync::mpsc;
 use tokio::task::spawn_blocking;
@@ -49,13 +56,7 @@ pub(crate) struct ArchiveStore {
     intact_hashes: Mutex<BTreeSet<Hash>>,
     /// The entries that are kept for a while although the leader does not list them.
     retained: partial::RetainedEntries,
-}
-
-/// An archive that is being written under a temporary name. Dropping it removes that name, and so
-/// deletes the file unless the archive was added to the store.
-pub(crate) struct NewArchive {
-    pub(crate) file: File,
-    path: PathBuf,
+    loans: Mutex<loans::Loans>,
 }
 
 /// A temporary directory for the archives of one capture. The job's user can reach it only through
@@ -68,13 +69,27 @@ pub(crate) struct NewArchives {
 impl ArchiveStore {
     pub(crate) fn new(directory: PathBuf) -> ArchiveStore {
         let temporary_prefix = format!("new-{:016x}-", rand::random::<u64>());
-        let (captured_hashes, intact_hashes, retained) = Default::default();
-        ArchiveStore { directory, temporary_prefix, captured_hashes, intact_hashes, retained }
+        let (captured_hashes, intact_hashes, retained, loans) = Default::default();
+        ArchiveStore {
+            directory,
+            temporary_prefix,
+            captured_hashes,
+            intact_hashes,
+            retained,
+            loans,
+        }
     }
 
     /// Opens an archive.
-    pub(crate) fn open(&self, hash: &Hash) -> io::Result<File> {
-        File::open(self.directory.join(hex(hash)))
+    pub(crate) fn open(&self, hash: &Hash) -> io::Result<Arc<StoredArchive>> {
+        // Under this lock, a loan does not become an ordinary archive.
+        let mut loans = self.loans.lock();
+        match File::open(self.directory.join(hex(hash))) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {
+                self.open_loan(&mut loans, hash)
+            }
+            file => StoredArchive::whole(file?).map(Arc::new),
+        }
     }
 
     /// Streams the range that a request names. Fails with `NotFound` if this node lacks it.
@@ -84,19 +99,15 @@ impl ArchiveStore {
     ) -> Result<BoxStream<'static, Result<ContentPiece, Status>>, Status> {
         let hash = Hash::try_from(&*request.manifest_hash)
             .map_err(|_| Status::invalid_argument("a hash must be 32 bytes long"))?;
-        let mut file = self.open(&hash).map_err(read_error)?;
-        file.seek(SeekFrom::Start(request.offset)).map_err(read_error)?;
+        let archive = self.open(&hash).map_err(read_error)?;
         self.retained.renew(&hex(&hash));
-        let mut file = file.take(if request.len == 0 { u64::MAX } else { request.len });
+        let len = if request.len == 0 { u64::MAX } else { request.len };
+        let range = request.offset..request.offset.saturating_add(len).min(archive.size_bytes);
         let (piece_tx, piece_rx) = mpsc::channel(READ_AHEAD_PIECES);
         spawn_blocking(move || {
-            loop {
-                let mut data = Vec::with_capacity(PIECE_BYTES);
-                let piece = match file.by_ref().take(PIECE_BYTES as u64).read_to_end(&mut data) {
-                    Ok(0) => return,
-                    Ok(_) => Ok(ContentPiece { data: data.into(), ..ContentPiece::default() }),
-                    Err(error) => Err(read_error(error)),
-                };
+            for range in piece_ranges(range) {
+                let to_piece = |data: Vec<u8>| ContentPiece { data: data.into(), size_bytes: 0 };
+                let piece = archive.read(range).map(to_piece).map_err(read_error);
                 let is_error = piece.is_err();
                 if piece_tx.blocking_send(piece).is_err() || is_error {
                     return;
@@ -104,13 +115,6 @@ impl ArchiveStore {
             }
         });
         Ok(ReceiverStream::new(piece_rx).boxed())
-    }
-
-    /// Creates the file for a capture that writes a single archive.
-    pub(crate) fn create(&self) -> io::Result<NewArchive> {
-        let path = self.new_temporary_path()?;
-        let file = File::options().write(true).create_new(true).mode(0o600).open(&path)?;
-        Ok(NewArchive { file, path })
     }
 
     /// Creates the directory for the archives of a capture.
@@ -132,56 +136,72 @@ impl ArchiveStore {
         hashes
     }
 
-    /// Adds the captured archives of a part. Those that are not in `new` were reused.
+    /// Adds the captured archives of a part. Those that are not in `new` were reused. Returns false
+    /// if a file could not be borrowed, so that the part must be captured again.
     pub(crate) async fn add_captures(
         self: &Arc<Self>,
         part: PartId,
         new: NewArchives,
         hashes: Vec<Hash>,
-    ) -> io::Result<()> {
+    ) -> io::Result<bool> {
         self.lock_captured_hashes().insert(part, hashes.clone());
         let store = Arc::clone(self);
         let add_all = move || {
             for hash in hashes {
-                let [from, to] = [&new.path, &store.directory].map(|dir| dir.join(hex(&hash)));
-                let flags = OFlag::O_NOFOLLOW.bits();
-                let file = match File::options().read(true).custom_flags(flags).open(&from) {
-                    Err(error) if error.kind() == io::ErrorKind::NotFound && to.exists() => {
-                        continue;
+                let loan_path = new.path.join(loans::loan_name(&hash));
+                let is_intact = store.is_intact(&hash);
+                if new.take(&loan_path)?.is_some() && !is_intact {
+                    if !store.add_loan(part.task, hash, &loan_path)? {
+                        return Ok(false);
                     }
-                    result => result?,
-                };
-                fchown(&file, Some(new.handle.metadata()?.uid()), None)?;
-                // An existing archive may be damaged, but may also be a replica that was flushed.
-                let is_replacement = to.exists();
-                if is_replacement {
-                    file.sync_all()?;
+                } else if let Some(file) = new.take(&new.path.join(hex(&hash)))? {
+                    // An existing archive may be damaged, but may also be a flushed replica.
+                    if store.directory.join(hex(&hash)).exists() {
+                        file.sync_all()?;
+                    }
+                    store.move_in(&new.path.join(hex(&hash)), hash)?;
+                } else if !is_intact {
+                    return Ok(false);
                 }
-                fs::rename(from, to)?;
                 store.intact_hashes.lock().insert(hash);
             }
-            Ok(())
+            Ok(true)
         };
         spawn_blocking(add_all).await?
     }
 
-    /// Flushes an archive if it is known to be intact, and returns whether it is.
+    /// Flushes an archive if it is known to be intact and borrows nothing, and returns whether so.
     pub(crate) async fn flush_if_intact(&self, hash: &Hash) -> io::Result<bool> {
-        let Some(file) = self.open(hash).ok().filter(|_| self.is_intact(hash)) else {
-            return Ok(false);
-        };
+        let file = File::open(self.directory.join(hex(hash)));
+        let Some(file) = file.ok().filter(|_| self.is_intact(hash)) else { return Ok(false) };
         spawn_blocking(move || file.sync_all().map(|()| true)).await?
     }
 
-    /// Adds a verified archive, and flushes it.
-    pub(crate) async fn add_durably(&self, archive: NewArchive, hash: Hash) -> io::Result<()> {
-        let directory = self.directory.clone();
+    /// Adds the only archive of a capture that has borrowed nothing, and flushes it.
+    pub(crate) async fn add_survivor(
+        self: &Arc<Self>,
+        new: NewArchives,
+        hash: Hash,
+    ) -> io::Result<()> {
+        let path = new.path.join(hex(&hash));
+        new.take(&path)?;
+        self.add_durably(path, hash).await
+    }
+
+    /// Adds the verified archive at `path`, and flushes it.
+    async fn add_durably(self: &Arc<Self>, path: PathBuf, hash: Hash) -> io::Result<()> {
+        let store = Arc::clone(self);
         let flush_and_rename = move || {
-            archive.file.sync_all()?;
-            fs::rename(&archive.path, directory.join(hex(&hash)))?;
-            File::open(&directory)?.sync_all()
+            let add = File::open(&path)?.sync_all().and_then(|()| store.move_in(&path, hash));
+            add.inspect_err(|_| drop(fs::remove_file(&path)))?;
+            File::open(&store.directory)?.sync_all()
         };
-        spawn_blocking(flush_and_rename).await??;
+        spawn_blocking(flush_and_rename).await?
+    }
+
+    fn move_in(&self, path: &Path, hash: Hash) -> io::Result<()> {
+        fs::rename(path, self.directory.join(hex(&hash)))?;
+        self.delete_loan(&hash);
         self.intact_hashes.lock().insert(hash);
         Ok(())
     }
@@ -214,6 +234,7 @@ impl ArchiveStore {
 
     /// Deletes an archive that was found damaged.
     pub(crate) fn discard(&self, hash: &Hash) {
+        self.delete_loan(hash);
         let _ = fs::remove_file(self.directory.join(hex(hash)));
     }
 
@@ -240,8 +261,9 @@ impl ArchiveStore {
         captured_hashes.retain(|part, _| needed_parts.contains(part));
         needed_hashes.extend(captured_hashes.values().flatten());
         self.intact_hashes.lock().retain(|hash| needed_hashes.contains(hash));
-        let mut needed_names: BTreeSet<String> =
-            needed_hashes.iter().map(|hash| hex(hash)).collect();
+        self.loans.lock().retain(&needed_hashes);
+        let names_of = |hash: &Hash| [hex(hash), loans::loan_name(hash)];
+        let mut needed_names: BTreeSet<String> = needed_hashes.iter().flat_map(names_of).collect();
         needed_names.insert(NodeIndex::FILE_NAME.into());
         let is_unneeded = |name: &String| {
             !needed_names.contains(name) && !name.starts_with(&self.temporary_prefix)
@@ -270,7 +292,8 @@ impl ArchiveStore {
     }
 
     fn is_intact(&self, hash: &Hash) -> bool {
-        self.intact_hashes.lock().contains(hash) && self.directory.join(hex(hash)).exists()
+        let is_known = self.intact_hashes.lock().contains(hash);
+        is_known && self.open(hash).is_ok()
     }
 
     fn new_temporary_path(&self) -> io::Result<PathBuf> {
@@ -283,9 +306,16 @@ impl ArchiveStore {
     }
 }
 
-impl Drop for NewArchive {
-    fn drop(&mut self) {
-        let _ = fs::remove_file(&self.path);
+impl NewArchives {
+    /// Makes the agent the owner of the archive at `path`, and opens it; `None` if it is missing.
+    fn take(&self, path: &Path) -> io::Result<Option<File>> {
+        let file =
+            match File::options().read(true).custom_flags(OFlag::O_NOFOLLOW.bits()).open(path) {
+                Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+                result => result?,
+            };
+        fchown(&file, Some(self.handle.metadata()?.uid()), None)?;
+        Ok(Some(file))
     }
 }
 
@@ -293,6 +323,14 @@ impl Drop for NewArchives {
     fn drop(&mut self) {
         let _ = fs::remove_dir_all(&self.path);
     }
+}
+
+/// Divides a range into the pieces in which it is read.
+pub(crate) fn piece_ranges(range: Range<u64>) -> impl Iterator<Item = Range<u64>> {
+    let end = range.end;
+    range
+        .step_by(PIECE_BYTES)
+        .map(move |start| start..end.min(start.saturating_add(PIECE_BYTES as u64)))
 }
 
 fn read_error(error: io::Error) -> Status {

@@ -3,7 +3,7 @@
 //!
 //! **Invariant.** Nothing records which chunks are finished. The next download verifies them again.
 
-use super::{ArchiveStore, NewArchive, NewArchives};
+use super::{ArchiveStore, NewArchives};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::fs::{self, DirBuilder, File, Permissions};
@@ -53,10 +53,14 @@ impl ArchiveStore {
     }
 
     /// Adds a downloaded archive, and flushes it.
-    pub(crate) async fn add_download(&self, partial: &Partial, hash: Hash) -> io::Result<()> {
+    pub(crate) async fn add_download(
+        self: &Arc<Self>,
+        partial: &Partial,
+        hash: Hash,
+    ) -> io::Result<()> {
         let path = self.new_temporary_path()?;
         fs::rename(&partial.path, &path)?;
-        self.add_durably(NewArchive { file: File::open(&path)?, path }, hash).await
+        self.add_durably(path, hash).await
     }
 
     /// Opens the directory of a restore to the job's user. The agent then never uses it again.

@@ -1,7 +1,7 @@
 //! Writes an assignment's part of a checkpoint to an archive.
 
 use super::CheckpointDirectory;
-use crate::checkpoint_store::{NewArchive, NewArchives};
+use crate::checkpoint_store::NewArchives;
 use std::io;
 use std::time::{Duration, SystemTime};
 use yard_agent_shim::checkpoints::managed::{CaptureInput, CaptureOutcome, Request, Scope};
@@ -9,13 +9,14 @@ use yard_common::image::Digest;
 use yard_core::checkpoints::{Archive, CaptureRequest, SharedArchive};
 use yard_runtime::digest::Hash;
 
-/// Where a capture writes.
+/// Where and how a capture writes.
 #[derive(Clone, Copy)]
-pub(crate) enum CaptureDestination<'a> {
-    /// One archive with all files.
-    File(&'a NewArchive),
-    /// The part's archive, and shared archives for its large files.
-    Directory(&'a NewArchives),
+pub(crate) struct CaptureDestination<'a> {
+    pub(crate) archives: &'a NewArchives,
+    /// Whether large files may get shared archives.
+    pub(crate) may_share: bool,
+    /// Whether they may be borrowed instead of being copied.
+    pub(crate) may_borrow: bool,
 }
 
 /// The result of one try to capture a part.
@@ -46,13 +47,12 @@ pub(crate) async fn try_capture(
     let committed_at = SystemTime::UNIX_EPOCH + Duration::from_millis(committed_wall_ms + 1);
     let own_report = report.filter(|_| request.is_reporter);
     let accepted_at = own_report.and_then(|report| directory.report_accepted_at(report.step));
-    let (handle, shared_count_max) = match destination {
-        CaptureDestination::File(archive) => (&archive.file, None),
-        // All agents that can verify chunks can also restore shared archives.
-        CaptureDestination::Directory(archives) if directory.uses_chunks() => {
-            (&archives.handle, Some(SharedArchive::count_max(directory.node_count())))
-        }
-        CaptureDestination::Directory(archives) => (&archives.handle, Some(0)),
+    let CaptureDestination { archives, may_share, may_borrow } = destination;
+    // All agents that can verify chunks can also restore shared archives.
+    let shared_count_max = if may_share && directory.uses_chunks() {
+        SharedArchive::count_max(directory.node_count())
+    } else {
+        0
     };
     let input = CaptureInput {
         scope: Scope {
@@ -65,11 +65,12 @@ pub(crate) async fn try_capture(
         known_fingerprint,
         kept_steps: request.kept_steps.clone().unwrap_or_default(),
         uses_chunks: directory.uses_chunks(),
+        may_borrow,
         shared_count_max,
     };
     // The helper `yard checkpoint-archive` checks the free space, since only that process can see
     // the size of the files.
-    let captured = match directory.run(&Request::Capture(input), Some(handle)).await? {
+    let captured = match directory.run(&Request::Capture(input), Some(&archives.handle)).await? {
         CaptureOutcome::Captured(captured) => captured,
         CaptureOutcome::Unchanged => return Ok(TryResult::Unchanged),
         CaptureOutcome::NotReady(cause) => return Ok(TryResult::NotReady(cause)),

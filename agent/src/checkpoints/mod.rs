@@ -19,7 +19,7 @@ pub(crate) mod snapshot;
 pub(crate) use capture::{CaptureDestination, TryResult, try_capture};
 pub(crate) use directory::{ArchiveProcess, CheckpointDirectory, report_event};
 
-use crate::checkpoint_store::{ArchiveStore, NewArchive};
+use crate::checkpoint_store::{ArchiveStore, NewArchives};
 use crate::cluster::{Cluster, link};
 use crate::limits::CHUNK_DOWNLOADS_MAX;
 use download::Progress;
@@ -60,7 +60,7 @@ pub(crate) struct NodeCheckpoints {
 /// A part that was captured after a restore, on its way to the node's index of archives.
 pub(crate) struct NewSurvivor {
     pub(crate) record: PartRecord,
-    pub(crate) archive: NewArchive,
+    pub(crate) archive: NewArchives,
     /// Dropped once the part is in the index.
     pub(crate) done_tx: oneshot::Sender<()>,
 }

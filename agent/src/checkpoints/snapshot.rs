@@ -85,6 +85,7 @@ pub(crate) async fn capture_repeatedly(
             obsolete_directories: request.obsolete_directories.clone().unwrap_or_default(),
             reusable_hashes: checkpoints.store.reserve(request.part, earlier_hashes),
             uses_chunks: directory.uses_chunks(),
+            may_borrow: checkpoints.store.may_borrow(request.part.task),
         };
         // The helper checks the free space, since only that process can see the size of the files.
         let new_archives = checkpoints.store.create_directory()?;
@@ -94,7 +95,9 @@ pub(crate) async fn capture_repeatedly(
         {
             (SnapshotCapture::Captured(archive, part_save), _) => {
                 let hashes = hashes_of(&archive);
-                checkpoints.store.add_captures(request.part, new_archives, hashes).await?;
+                if !checkpoints.store.add_captures(request.part, new_archives, hashes).await? {
+                    continue;
+                }
                 Some((archive, part_save))
             }
             (SnapshotCapture::Unchanged(part_save), Some((archive, _, reported_at))) => {

@@ -5,7 +5,7 @@
 //! survivors, or is released. The restored jobs wait while any node has such a file.
 
 use super::{StageContext, StagedAssignment};
-use crate::checkpoint_store::NewArchive;
+use crate::checkpoint_store::NewArchives;
 use crate::checkpoints::{
     CaptureDestination, CheckpointDirectory, NewSurvivor, TryResult, to_cause, try_capture,
 };
@@ -102,7 +102,7 @@ async fn repeat_offer(
     directory: &CheckpointDirectory,
     restored: Incarnation,
     mut offer: PartOffer,
-) -> Option<(PartRecord, NewArchive)> {
+) -> Option<(PartRecord, NewArchives)> {
     let context = &staged.context;
     let deadline = Instant::now() + GANG_OFFER_TIMEOUT;
     let mut file = None;
@@ -151,12 +151,11 @@ async fn capture(
     context: &StageContext,
     directory: &CheckpointDirectory,
     request: &CaptureRequest,
-) -> io::Result<(NewArchive, Archive)> {
+) -> io::Result<(NewArchives, Archive)> {
     let known_fingerprint = None;
-    let file = context.checkpoints.store.create()?;
-    match try_capture(CaptureDestination::File(&file), directory, request, known_fingerprint)
-        .await?
-    {
+    let file = context.checkpoints.store.create_directory()?;
+    let destination = CaptureDestination { archives: &file, may_share: false, may_borrow: false };
+    match try_capture(destination, directory, request, known_fingerprint).await? {
         TryResult::Captured(archive, _) => Ok((file, archive)),
         TryResult::NotReady(cause) => Err(io::Error::other(cause)),
         TryResult::Superseded | TryResult::Unchanged => {

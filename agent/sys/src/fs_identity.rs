@@ -1,5 +1,6 @@
 //! Accesses files as another user, by changing the thread's file system UID and GID.
 
+use nix::libc;
 use nix::unistd::{Gid, Uid, geteuid, setfsgid, setfsuid};
 use std::fs::{File, OpenOptions};
 use std::io;
@@ -17,6 +18,9 @@ impl FsIdentityGuard {
     /// Switches to this UID and GID. Returns `None`, and does nothing, if the process is not root.
     pub fn switch_to((uid, gid): (u32, u32)) -> Option<FsIdentityGuard> {
         geteuid().is_root().then(|| {
+            // Root needs no supplementary groups, so they are not restored.
+            // SAFETY: with a count of 0, the call reads no list. It affects only this thread.
+            unsafe { libc::syscall(libc::SYS_setgroups, 0, std::ptr::null::<libc::gid_t>()) };
             // Change the group first, since the new user may not be allowed to.
             let previous_gid = setfsgid(Gid::from_raw(gid));
             let previous_uid = setfsuid(Uid::from_raw(uid));

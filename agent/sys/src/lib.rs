@@ -19,6 +19,7 @@ mod loopback;
 mod mounts;
 mod nvml;
 mod pmix;
+mod read_lease;
 mod spawn;
 mod start;
 mod trace;
@@ -37,6 +38,7 @@ pub use nvml::{GpuFabric, gpu_fabric, legacy_gpu_memory};
 pub use pmix::{
     PmixError, PmixEvent, PmixLibraryServer, PmixNamespace, PmixReply, is_supported_pmix,
 };
+pub use read_lease::{has_unbroken_read_lease, set_read_lease};
 pub use start::{
     CgroupHandle, EXTRA_FD, ProcessLimit, Program, SessionKind, StartError, StartOperation,
     UnixIdentity, start,

@@ -89,7 +89,9 @@ impl Fixture {
         await_true("step 7 is safe", || show()["checkpoint"]["step"] == 7);
         self.cluster.yard(&["suspend", job]).run_ok();
         await_true("the job has stopped", || show()["state"] == "Queued");
-        let archives = checkpoint_archives(&self.cluster.dev_path("n1"));
+        let archives = await_some("the node has copied the job's files", || {
+            Some(checkpoint_archives(&self.cluster.dev_path("n1"))).filter(|it| !it.is_empty())
+        });
         assert_eq!(archives.len(), 1);
         fs::remove_file(&archives[0]).unwrap();
     }

@@ -2,6 +2,7 @@
 //!
 //! The suffix `_as_root` marks a test that needs root.
 
+mod borrowed;
 mod formats;
 mod large;
 
@@ -50,7 +51,7 @@ fn entries_in(directory: &Path) -> Vec<PathBuf> {
     fs::read_dir(directory).into_iter().flatten().flatten().map(|entry| entry.path()).collect()
 }
 
-/// The complete archives in an agent's data directory. Each is named after a SHA-256.
+/// The complete archives in an agent's data directory, without those that have borrowed files.
 pub(crate) fn checkpoint_archives(agent_dir: &Path) -> Vec<PathBuf> {
     let mut paths = entries_in(&agent_dir.join("checkpoints"));
     paths.retain(|path| path.file_name().is_some_and(|name| name.len() == 64));

@@ -64,11 +64,8 @@ impl DirectoryArchive {
             let describe = |error| io::Error::other(format!("{}: {error}", path.display()));
             File::open(base.join(path)).map_err(describe)
         };
-        let on_read = |_, _, piece: &[u8]| {
-            let len = piece.len() as u64;
-            on_progress(hashed_bytes.fetch_add(len, Ordering::Relaxed) + len, total_bytes);
-            Ok(())
-        };
+        let on_read =
+            |len| on_progress(hashed_bytes.fetch_add(len, Ordering::Relaxed) + len, total_bytes);
         let hashes = hash_files(&lens, &open, &on_read, /* uses_chunks */ true);
         let mut hashes =
             hashes.map_err(|error| ArchiveError::File(base.clone(), error))?.into_iter();

@@ -24,7 +24,7 @@ pub struct FileHash {
     pub chunk_hashes: Vec<Hash>,
 }
 
-type OnRead<'a> = dyn Fn(usize, u64, &[u8]) -> io::Result<()> + Sync + 'a;
+type OnRead<'a> = dyn Fn(u64) + Sync + 'a;
 
 /// A range that one thread hashes.
 struct Task {
@@ -34,13 +34,6 @@ struct Task {
 }
 
 impl FileHash {
-    /// A value that takes as much space in a manifest as the real one, and differs from all others.
-    #[must_use]
-    pub fn placeholder(index: usize, len: u64, uses_chunks: bool) -> FileHash {
-        let hash = std::array::from_fn(|byte| index.to_le_bytes().get(byte).copied().unwrap_or(0));
-        FileHash::new(len, uses_chunks, vec![hash; tasks_of(index, len, uses_chunks).count()])
-    }
-
     fn new(len: u64, uses_chunks: bool, chunk_hashes: Vec<Hash>) -> FileHash {
         let content = if is_chunked(len, uses_chunks) {
             ContentId::of_chunks(&chunk_hashes, len)
@@ -52,11 +45,11 @@ impl FileHash {
 }
 
 /// Hashes the files whose lengths are `lens`. `open` opens the file with an index, and may be
-/// called many times for it. `on_read` receives each piece, with the index of its file and its
-/// offset there, in any order. With `uses_chunks`, large files are hashed in chunks.
+/// called many times for it. `on_read` receives the length of each piece that is read. With
+/// `uses_chunks`, large files are hashed in chunks.
 ///
 /// # Errors
-/// If a file cannot be read or is shorter than its length, or if `on_read` fails.
+/// If a file cannot be read or is shorter than its length.
 pub fn hash_files(
     lens: &[u64],
     open: &(dyn Fn(usize) -> io::Result<File> + Sync),
@@ -76,11 +69,14 @@ pub fn hash_files(
             hashes.push((index, task.hash(&open(task.file_index)?, &mut buffer, on_read)?));
         }
     };
-    let core_count = thread::available_parallelism().map_or(1, NonZero::get);
+    let core_count = || thread::available_parallelism().map_or(1, NonZero::get);
+    let thread_count = if tasks.len() > 1 { core_count().min(THREADS_MAX) } else { 1 };
     let results: io::Result<Vec<_>> = thread::scope(|scope| {
-        let thread_count = core_count.min(THREADS_MAX).min(tasks.len());
-        let threads: Vec<_> = (0..thread_count).map(|_| scope.spawn(work)).collect();
-        threads.into_iter().map(|thread| thread.join().expect("hashing does not panic")).collect()
+        let others: Vec<_> =
+            (1..thread_count.min(tasks.len())).map(|_| scope.spawn(work)).collect();
+        let others =
+            others.into_iter().map(|thread| thread.join().expect("hashing does not panic"));
+        [work()].into_iter().chain(others).collect()
     });
     let mut hashes = results?.concat();
     hashes.sort_unstable();
@@ -108,7 +104,7 @@ fn tasks_of(file_index: usize, len: u64, uses_chunks: bool) -> impl Iterator<Ite
 }
 
 impl Task {
-    /// Does not move the file's offset, which a copying thread may use.
+    /// Does not move the file's offset, which other threads share.
     fn hash(&self, file: &File, buffer: &mut [u8], on_read: &OnRead<'_>) -> io::Result<Hash> {
         let kind = ContentHasher::kind_of_hash(self.is_chunked);
         let mut hasher = ContentHasher::default();
@@ -116,7 +112,7 @@ impl Task {
             let piece = &mut buffer[..(self.range.end - offset).min(BUFFER_BYTES as u64) as usize];
             file.read_exact_at(piece, offset)?;
             hasher.update(&kind, piece);
-            on_read(self.file_index, offset, piece)?;
+            on_read(piece.len() as u64);
         }
         Ok(hasher.finish(&kind))
     }

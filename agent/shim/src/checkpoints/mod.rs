@@ -16,12 +16,14 @@
 //! - `layout` checks the files that make up a checkpoint, and `integrity` checks each file.
 //!
 //! `managed` is a second program, `yard checkpoint-archive`, for the checkpoints that the cluster
-//! copies. `snapshot` has its operations for `checkpoint.path`, and the subcommand `restore`.
+//! copies. `snapshot` has its operations for `checkpoint.path`, and the subcommand `restore`. Both
+//! use `archive_writer`, whose archives may have `borrowed` files.
 //!
 //! **Invariants:** `yard checkpoint-files` runs as the job's user, so neither root nor the shim
 //! touches storage that the job controls, or that may hang. It deletes only its own marker files.
 
 mod archive_writer;
+pub mod borrowed;
 mod cross_node_reads;
 mod integrity;
 mod layout;

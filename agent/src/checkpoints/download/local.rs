@@ -3,11 +3,10 @@
 
 use super::writer::{ArchivedChunk, Destination};
 use crate::checkpoint_store::ArchiveStore;
+use crate::checkpoint_store::StoredArchive;
 use bytes::Bytes;
 use std::collections::HashMap;
-use std::fs::File;
 use std::io;
-use std::os::unix::fs::FileExt;
 use std::sync::Arc;
 use yard_common::limits::EVACUATED_LIST_BYTES_MAX;
 use yard_core::checkpoints::PartLocation;
@@ -37,7 +36,7 @@ pub(super) enum Parsed {
 /// The chunks in this node's archives.
 #[derive(Default)]
 pub(super) struct LocalChunks {
-    archives: Vec<(PartLocation, File)>,
+    archives: Vec<(PartLocation, Arc<StoredArchive>)>,
     /// The index of the archive and the offset in it, by the hash of a chunk.
     places: HashMap<Hash, (usize, u64)>,
 }
@@ -81,12 +80,10 @@ impl Index {
     }
 
     /// Reads the manifest of this node's copy; `None` if it is damaged.
-    pub(super) fn read(archive: &PartLocation, file: &File) -> Option<Index> {
+    pub(super) fn read(archive: &PartLocation, file: &StoredArchive) -> Option<Index> {
         let mut len = FIRST_READ_BYTES.min(archive.size_bytes);
         loop {
-            let mut start = vec![0; len as usize];
-            file.read_exact_at(&mut start, 0).ok()?;
-            match Index::parse(archive, &start) {
+            match Index::parse(archive, &file.read(0..len).ok()?) {
                 Parsed::Index(index) => return Some(*index),
                 Parsed::Incomplete(end) => len = end,
                 Parsed::Damaged => return None,
@@ -140,9 +137,14 @@ impl LocalChunks {
         for chunk in chunks {
             let mut is_found = destination.has(chunk);
             if !is_found && let Some((index, offset)) = self.places.get(&chunk.chunk.hash) {
-                let (archive, file) = &self.archives[*index];
-                is_found = destination.copy(chunk, file, *offset)?;
-                search.damaged_archives.extend((!is_found).then(|| archive.clone()));
+                let (archive, stored) = &self.archives[*index];
+                let (file, offset) = stored.locate(*offset);
+                let result = destination.copy(chunk, &file, offset);
+                // The job may have overwritten a borrowed file, which is no damage.
+                if stored.is_unchanged() {
+                    is_found = result?;
+                    search.damaged_archives.extend((!is_found).then(|| archive.clone()));
+                }
             }
             if is_found {
                 search.found_bytes += chunk.chunk.len;

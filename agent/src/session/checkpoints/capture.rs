@@ -69,11 +69,15 @@ async fn capture_repeatedly(
         let have_ranks_exited = session.checkpoints.have_ranks_exited(request.part);
         let started_at = SystemTime::now();
         let new_archives = store.create_directory()?;
-        let destination = CaptureDestination::Directory(&new_archives);
+        let may_borrow = store.may_borrow(request.part.task);
+        let destination =
+            CaptureDestination { archives: &new_archives, may_share: true, may_borrow };
         match try_capture(destination, directory, request, known_fingerprint).await? {
             TryResult::Captured(archive, fingerprint) => {
                 let hashes = archive.hashes().map(|hash| hash.0).collect();
-                store.add_captures(request.part, new_archives, hashes).await?;
+                if !store.add_captures(request.part, new_archives, hashes).await? {
+                    continue;
+                }
                 let checkpoint = request.report.as_ref().map(|report| (&*report.path, report.step));
                 directory.record_capture(started_at - FILE_TIME_LAG_MAX, checkpoint);
                 if let Some((path, step)) = checkpoint {

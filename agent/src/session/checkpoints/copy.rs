@@ -4,12 +4,13 @@
 //! The leader sends each node its *work*, a list that gives the node a *duty* for each archive:
 //! to keep, prefetch, replicate or upload it.
 
+use crate::checkpoint_store::piece_ranges;
 use crate::checkpoints::download::{DownloadError, download_archives};
 use crate::checkpoints::{CheckpointDirectory, NodeCheckpoints, report_part_event, to_cause};
 use crate::cluster::Cluster;
 use crate::session::SessionState;
 use crate::session::output::{UploadFailure, upload_checkpoint_part};
-use std::io::{self, BufRead, BufReader};
+use std::io::{self};
 use std::sync::Arc;
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
@@ -32,8 +33,6 @@ const REPEAT_BACKOFF_MS_MAX: u64 = 160_000;
 const FAILED_UPLOADS_BEFORE_REPORT: u32 = 5;
 /// How many uploads must fail before this node verifies its own copy of the archive.
 const FAILED_UPLOADS_BEFORE_VERIFICATION: u32 = 2;
-/// The size of the buffer through which that copy is verified.
-const VERIFY_BUFFER_BYTES: usize = 256 * 1024;
 
 /// Performs one duty for an archive.
 pub(super) async fn run(session: Arc<SessionState>, work: ArchiveWork) {
@@ -157,13 +156,11 @@ async fn verify_own_copy_or_report_loss(session: &SessionState, location: &PartL
         let (store, hash) = (Arc::clone(&session.checkpoints.store), archive.hash.0);
         let verify = move || {
             let mut checker = StreamChecker::new(hash, EVACUATED_LIST_BYTES_MAX);
-            let mut reader = BufReader::with_capacity(VERIFY_BUFFER_BYTES, store.open(&hash)?);
-            while let piece @ [_, ..] = reader.fill_buf()? {
-                let len = piece.len();
-                if checker.update(piece).is_err() {
+            let stored = store.open(&hash)?;
+            for range in piece_ranges(0..stored.size_bytes) {
+                if checker.update(&stored.read(range)?).is_err() {
                     return Ok(false);
                 }
-                reader.consume(len);
             }
             io::Result::Ok(checker.is_complete())
         };

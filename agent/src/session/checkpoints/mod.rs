@@ -50,10 +50,13 @@ pub(crate) async fn run(session: Arc<SessionState>, stop: CancellationToken) {
     let mut prefetched = PrefetchedArchives::default();
     let mut unconfirmed_replicas = UnconfirmedReplicas::default();
     let mut survivors = Survivors::start(&session);
+    let protect_loans = Arc::clone(&session.checkpoints.store).protect_loans();
+    let _loans_task = AbortOnDropHandle::new(tokio::spawn(protect_loans));
     let started_at = Instant::now();
     loop {
         let work = work_rx.borrow_and_update().clone();
         if let Some(work) = work {
+            session.checkpoints.store.update_needs(&work);
             update_tasks(&session, &work, &mut tasks);
             let mut needed_hashes = prefetched.update(&work);
             let listed_hashes = work.archives.iter().flat_map(|archive| archive.location.hashes());

@@ -118,7 +118,7 @@ impl Survivors {
             }
             Change::Captured(survivor) => {
                 let NewSurvivor { record, archive, done_tx } = *survivor;
-                match session.checkpoints.store.add_durably(archive, record.archive.hash.0).await {
+                match session.checkpoints.store.add_survivor(archive, record.archive.hash.0).await {
                     Ok(()) => self.index.survivors.push(record),
                     Err(error) => tracing::warn!(%error, "cannot store a checkpoint's archive"),
                 }

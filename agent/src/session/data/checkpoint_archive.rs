@@ -8,16 +8,14 @@
 //! download, and so would keep the damaged bytes.
 
 use super::{DataError, Reply, ReplySender, ServeError, run_blocking};
+use crate::checkpoint_store::{StoredArchive, piece_ranges};
 use crate::session::SessionState;
 use bytes::Bytes;
-use std::fs::File;
 use std::io;
 use std::ops::Range;
-use std::os::unix::fs::FileExt;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
-use yard_common::limits::LOG_READ_BYTES_MAX;
 use yard_proto::internal::{FileData, ReadCheckpointArchiveRequest};
 use yard_runtime::archive::ContentHasher;
 use yard_runtime::digest::Hash;
@@ -33,7 +31,6 @@ pub(super) async fn handle_request(
 ) -> Result<(), ServeError> {
     let manifest_hash = parse_hash(&request.manifest_hash)?;
     let archive = session.checkpoints.store.open(&manifest_hash).map_err(read_error)?;
-    let archive = Arc::new(archive);
     if !request.file_hash.is_empty() {
         let file_hash = parse_hash(&request.file_hash)?;
         let mut hasher = ContentHasher::default();
@@ -60,21 +57,9 @@ fn parse_hash(bytes: &[u8]) -> Result<Hash, DataError> {
     Hash::try_from(bytes).map_err(|_| DataError::not_allowed("a hash must be 32 bytes long"))
 }
 
-fn piece_ranges(range: Range<u64>) -> impl Iterator<Item = Range<u64>> {
-    let end = range.end;
-    let piece_at =
-        move |start: u64| start..end.min(start.saturating_add(LOG_READ_BYTES_MAX as u64));
-    range.step_by(LOG_READ_BYTES_MAX).map(piece_at)
-}
-
-async fn read_piece(archive: &Arc<File>, range: Range<u64>) -> Result<Bytes, DataError> {
+async fn read_piece(archive: &Arc<StoredArchive>, range: Range<u64>) -> Result<Bytes, DataError> {
     let archive = Arc::clone(archive);
-    run_blocking(move || {
-        let mut data = vec![0; (range.end - range.start) as usize];
-        archive.read_exact_at(&mut data, range.start).map_err(read_error)?;
-        Ok(data.into())
-    })
-    .await
+    run_blocking(move || Ok(archive.read(range).map_err(read_error)?.into())).await
 }
 
 fn read_error(error: io::Error) -> DataError {

@@ -12,7 +12,7 @@ use super::select::{self, Selection, changed_at};
 use super::{
     CaptureInput, CaptureOutcome, CapturedArchive, Scope, error_at, foreign, recheck, shared_files,
 };
-use crate::checkpoints::archive_writer::{self, SourceFile};
+use crate::checkpoints::archive_writer::{self, ArchiveWriter, SourceFile};
 use crate::checkpoints::integrity;
 use crate::checkpoints::layout::{self, file_name};
 use std::collections::BTreeMap;
@@ -29,8 +29,8 @@ use yard_runtime::digest::{Hash, Sha256};
 /// deleted when this is dropped.
 struct PinnedPointers(BTreeMap<PathBuf, (PathBuf, Metadata)>);
 
-/// Captures a part into `destination`: an empty file, or a directory if the input says so.
-pub(super) fn capture(input: &CaptureInput, destination: &File) -> io::Result<CaptureOutcome> {
+/// Writes the archives of a part to `directory`.
+pub(super) fn capture(input: &CaptureInput, directory: &File) -> io::Result<CaptureOutcome> {
     let scope = &input.scope;
     recheck::delete_pruned_checkpoints(scope, &input.kept_steps);
     let mut selection = select::select(scope)?;
@@ -54,16 +54,13 @@ pub(super) fn capture(input: &CaptureInput, destination: &File) -> io::Result<Ca
     if fingerprint_of(&select::select(scope)?) != fingerprint {
         return files_keep_changing();
     }
-    archive_writer::check_free_space(&scope.directory, &files)?;
+    let writer =
+        ArchiveWriter { directory, uses_chunks: input.uses_chunks, may_borrow: input.may_borrow };
+    writer.check_free_space(&scope.directory, &files)?;
     let written = directories_and_links(scope, &selection).and_then(|other_entries| {
-        if let Some(count_max) = input.shared_count_max {
-            let options = (input.uses_chunks, count_max);
-            return shared_files::write(&other_entries, &mut files, destination, options);
-        }
-        let hash = archive_writer::write(&other_entries, &files, destination, input.uses_chunks)?;
-        Ok(((hash, destination.metadata()?.len()), Vec::new()))
+        shared_files::write(&other_entries, &mut files, writer, input.shared_count_max)
     });
-    let ((manifest_hash, size_bytes), shared) = match written {
+    let (own, shared) = match written {
         Err(error) if [ErrorKind::NotFound, ErrorKind::UnexpectedEof].contains(&error.kind()) => {
             return files_keep_changing();
         }
@@ -75,8 +72,8 @@ pub(super) fn capture(input: &CaptureInput, destination: &File) -> io::Result<Ca
     delete_orphaned_shards(input);
     let own_names = selection.own_entries().map(|(path, _)| file_name(path));
     Ok(CaptureOutcome::Captured(CapturedArchive {
-        manifest_hash,
-        size_bytes,
+        manifest_hash: own.hash.0,
+        size_bytes: own.size_bytes,
         shared,
         fingerprint,
         entry_count: selection.entries.len() as u32,

@@ -10,8 +10,8 @@
 //! - `foreign` keeps the restored files of other nodes out of later archives.
 //!
 //! The request is one line of JSON on standard input, and the response is JSON on standard output.
-//! The archive of a capture is written to standard error, which is a file, or a directory for
-//! a snapshot. For a restore, standard error is the directory of the downloaded contents.
+//! Standard error is a directory: a capture creates its archives there, and a restore finds the
+//! downloaded contents.
 
 mod capture;
 mod foreign;
@@ -155,9 +155,10 @@ pub struct CaptureInput {
     pub kept_steps: Vec<u64>,
     /// Whether large files are hashed in chunks.
     pub uses_chunks: bool,
-    /// If set, the program receives a directory instead of a file. It creates the part's archive
-    /// there, and up to this many shared archives, each named after its hash.
-    pub shared_count_max: Option<usize>,
+    /// Whether large files may be [`super::borrowed`] instead of being copied.
+    pub may_borrow: bool,
+    /// How many shared archives the part may have.
+    pub shared_count_max: usize,
 }
 
 /// The result of a capture.

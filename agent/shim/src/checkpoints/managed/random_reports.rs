@@ -1,12 +1,11 @@
 //! Random programs report a save, and then write, overwrite, rename and delete files until they are
 //! killed at a random point. A capture must then have the whole reported save, or be refused.
 
-use super::{CaptureInput, CaptureOutcome, PartOwner, Scope, capture, select, unpack};
+use super::{CaptureInput, CaptureOutcome, PartOwner, Scope, select, unpack};
 use crate::file_clock::wait_for_tick;
 use proptest::collection::vec;
 use proptest::prelude::*;
 use std::fs::{self, File};
-use std::io::Seek;
 use std::os::fd::AsFd;
 use std::path::Path;
 use std::time::SystemTime;
@@ -42,9 +41,9 @@ fn check(is_numbered: bool, operations: &[(Operation, usize)]) {
     for name in FILE_NAMES {
         fs::write(directory.path().join(saved).join(name), "saved").unwrap();
     }
-    let mut archive = tempfile::tempfile().unwrap();
-    wait_for_tick(archive.as_fd());
-    let reported_at = select::changed_at(&archive.metadata().unwrap());
+    let clock = tempfile::tempfile().unwrap();
+    wait_for_tick(clock.as_fd());
+    let reported_at = select::changed_at(&clock.metadata().unwrap());
     wait_for_tick(File::open(restored.path()).unwrap().as_fd());
     for (operation, index) in operations {
         // A program with numbered saves only deletes in an older one.
@@ -68,14 +67,14 @@ fn check(is_numbered: bool, operations: &[(Operation, usize)]) {
         known_fingerprint: None,
         kept_steps: Vec::new(),
         uses_chunks: true,
-        shared_count_max: None,
+        may_borrow: false,
+        shared_count_max: 0,
     };
-    let CaptureOutcome::Captured(_) = capture::capture(&input, &archive).unwrap() else {
+    let (CaptureOutcome::Captured(_), mut archive) = super::tests::try_capture(&input) else {
         let deletes =
             operations.iter().any(|(operation, _)| matches!(operation, Operation::Delete));
         return assert!(deletes || !is_numbered && !operations.is_empty(), "the save is intact");
     };
-    archive.rewind().unwrap();
     let mut bytes = Vec::new();
     std::io::Read::read_to_end(&mut archive, &mut bytes).unwrap();
     unpack::unpack_archives(&[&bytes], restored.path(), PartOwner::ThisNode);

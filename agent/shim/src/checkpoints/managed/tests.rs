@@ -65,7 +65,8 @@ impl Node {
             known_fingerprint: None,
             kept_steps: Vec::new(),
             uses_chunks: true,
-            shared_count_max: None,
+            may_borrow: false,
+            shared_count_max: 0,
         }
     }
 
@@ -88,9 +89,13 @@ impl Node {
     }
 }
 
-fn try_capture(input: &CaptureInput) -> (CaptureOutcome, File) {
-    let archive = tempfile::tempfile().unwrap();
-    (capture::capture(input, &archive).unwrap(), archive)
+/// Also returns the archive, which is empty if there is none.
+pub(super) fn try_capture(input: &CaptureInput) -> (CaptureOutcome, File) {
+    let directory = tempfile::tempdir().unwrap();
+    let outcome = capture::capture(input, &File::open(&directory).unwrap()).unwrap();
+    let archive = std::fs::read_dir(&directory).unwrap().next();
+    let archive = archive.map_or_else(tempfile::tempfile, |it| File::open(it.unwrap().path()));
+    (outcome, archive.unwrap())
 }
 
 fn outcome_of(input: &CaptureInput) -> CaptureOutcome {

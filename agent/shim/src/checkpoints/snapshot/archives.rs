@@ -2,13 +2,13 @@
 //!
 //! **Invariant.** A file is skipped only if it has the version that an earlier capture has read.
 
-use super::super::archive_writer::{self, SourceFile};
+use super::super::archive_writer::{self, ArchiveWriter, SourceFile};
 use super::grouping::{Group, choose_groups};
 use super::listing::Version;
 use super::state::Store;
 use minicbor::{Decode, Encode};
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::{self, File};
+use std::fs::{self};
 use std::io::{self, ErrorKind};
 use yard_common::image::Digest;
 use yard_core::checkpoints::{Archive, SharedArchive};
@@ -21,12 +21,9 @@ const RECORD_FILE: &str = "last-capture";
 /// Where a capture writes.
 #[derive(Clone, Copy)]
 pub(super) struct Destination<'a> {
-    /// Each new archive is created in this directory, and named after its hash.
-    pub(super) directory: &'a File,
+    pub(super) writer: ArchiveWriter<'a>,
     /// The shared archives that the node has, and that need not be written again.
     pub(super) reusable_hashes: &'a [Hash],
-    /// Whether large files are hashed in chunks.
-    pub(super) uses_chunks: bool,
 }
 
 /// The regular files of a part.
@@ -68,16 +65,12 @@ pub(super) fn write_part(
     let new_groups: Vec<&Group> = groups.iter().filter(|group| !reusable.contains(group)).collect();
 
     let entry_count = (other_entries.len() + part.files.len()) as u32;
-    let Distribution { by_archive, shared_files } = distribute(part, &groups, &new_groups, store)?;
+    let Distribution { by_archive, shared_files } =
+        distribute(part, &groups, &new_groups, (store, destination.writer))?;
     let [new_files @ .., own_files] = &by_archive[..] else { unreachable!("one is always added") };
     for (files, versions) in new_files.iter().map(|files| (&files.sources, &files.versions)) {
-        let mut contents = Vec::new();
-        let archive = destination.create(files, |archive| {
-            let hash;
-            (hash, contents) =
-                archive_writer::write_shared(files, archive, destination.uses_chunks)?;
-            Ok(hash)
-        })?;
+        let (archive, contents) = destination.writer.write_shared(files)?;
+        check_unchanged(files)?;
         record.shared.push((archive, versions.iter().copied().zip(contents).collect()));
     }
     let contents: BTreeMap<&Version, &ContentId> =
@@ -85,15 +78,9 @@ pub(super) fn write_part(
     let shared_entries: Vec<Entry> =
         shared_files.iter().map(|(version, file)| file.entry(*contents[version])).collect();
     let own_files = &own_files.sources;
-    let SharedArchive { hash, size_bytes } = destination.create(own_files, |archive| {
-        archive_writer::write_with_shared_files(
-            other_entries,
-            &shared_entries,
-            own_files,
-            archive,
-            destination.uses_chunks,
-        )
-    })?;
+    let SharedArchive { hash, size_bytes } =
+        destination.writer.write_part(other_entries, &shared_entries, own_files)?;
+    check_unchanged(own_files)?;
     // A truncated record cannot be decoded, which only makes the next capture read all files.
     fs::write(record_path, minicbor::to_vec(&record).map_err(io::Error::other)?)?;
     // Copies of one file have the same archive.
@@ -123,7 +110,7 @@ fn distribute(
     part: PartFiles<'_>,
     groups: &[Group],
     new_groups: &[&Group],
-    store: &Store,
+    (store, writer): (&Store, ArchiveWriter<'_>),
 ) -> io::Result<Distribution> {
     let grouped: BTreeSet<&Version> = groups.iter().flatten().collect();
     let mut unwritten: BTreeMap<Version, usize> = (0..)
@@ -146,7 +133,7 @@ fn distribute(
         shared_files.push((version, file));
     }
     archive_writer::open_largest(&mut sources);
-    archive_writer::check_free_space(&store.directory, &sources)?;
+    writer.check_free_space(&store.directory, &sources)?;
     let mut by_archive: Vec<_> = (0..=new_groups.len()).map(|_| ArchiveFiles::default()).collect();
     for source in sources {
         let place = places.get(&source.name);
@@ -157,22 +144,11 @@ fn distribute(
     Ok(Distribution { by_archive, shared_files })
 }
 
-impl Destination<'_> {
-    /// Creates an archive of `files` with `write`, which returns the hash of its manifest.
-    fn create(
-        self,
-        files: &[SourceFile],
-        write: impl FnOnce(&File) -> io::Result<Hash>,
-    ) -> io::Result<SharedArchive> {
-        let (hash, size_bytes) = archive_writer::create_in(self.directory, |archive| {
-            let hash = write(archive)?;
-            for file in files {
-                if Version::of(&file.open()?.metadata()?) != Version::of(&file.metadata) {
-                    return Err(ErrorKind::NotFound.into());
-                }
-            }
-            Ok(hash)
-        })?;
-        Ok(SharedArchive { hash: Digest(hash), size_bytes })
+fn check_unchanged(files: &[SourceFile]) -> io::Result<()> {
+    for file in files {
+        if Version::of(&file.open()?.metadata()?) != Version::of(&file.metadata) {
+            return Err(ErrorKind::NotFound.into());
+        }
     }
+    Ok(())
 }

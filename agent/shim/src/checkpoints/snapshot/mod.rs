@@ -35,6 +35,7 @@ pub use plan::name_of;
 pub(crate) use plan::{OUTPUTS_NAME, Plan, Root};
 pub(super) use retention::mentions;
 
+use super::archive_writer::ArchiveWriter;
 use super::cross_node_reads;
 use archives::Destination;
 use capture::Selection;
@@ -85,6 +86,8 @@ pub enum SnapshotRequest {
         reusable_hashes: Vec<Hash>,
         /// Whether large files are hashed in chunks.
         uses_chunks: bool,
+        /// Whether large files may be [`super::borrowed`] instead of being copied.
+        may_borrow: bool,
     },
     /// Scans once more after the ranks have exited, and keeps the files for a capture although the
     /// outputs are moved away. The response is [`News`].
@@ -165,12 +168,14 @@ pub(super) fn serve(
             ref obsolete_directories,
             ref reusable_hashes,
             uses_chunks,
+            may_borrow,
         } => {
             if store.exists() {
                 delete_obsolete_saves(&Plan::read(shim_dir)?, &store, obsolete_directories)?;
             }
             let request = (known_sequence, has_succeeded);
-            let destination = Destination { directory, reusable_hashes, uses_chunks };
+            let writer = ArchiveWriter { directory, uses_chunks, may_borrow };
+            let destination = Destination { writer, reusable_hashes };
             let mut capture = SnapshotCapture::NotReady("the ranks have not started".into());
             for _ in (0..CAPTURE_TRIES_MAX).take_while(|_| store.exists()) {
                 let plan = Plan::read(shim_dir)?;

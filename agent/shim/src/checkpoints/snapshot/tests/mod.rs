@@ -178,9 +178,12 @@ impl Node {
             .flat_map(|part| part.archive.hashes().map(|hash| hash.0).zip(&part.data))
             .collect();
         let destination = Destination {
-            directory: &File::open(new_archives.path()).unwrap(),
+            writer: ArchiveWriter {
+                directory: &File::open(new_archives.path()).unwrap(),
+                uses_chunks: true,
+                may_borrow: false,
+            },
             reusable_hashes: &Vec::from_iter(stored.keys().copied()),
-            uses_chunks: true,
         };
         let capture =
             try_capture(&self.plan, &store, (None, has_succeeded), destination, || self.now_ms);
