@@ -273,6 +273,12 @@ impl MultiHostCluster {
         self.coordinator_processes[usize::from(coordinator) - 1] = None;
     }
 
+    /// Kills a coordinator, and replaces its disk by an empty one.
+    pub fn erase_coordinator(&mut self, coordinator: u8) {
+        self.kill_coordinator(coordinator);
+        self.coordinator_disks[usize::from(coordinator) - 1].erase();
+    }
+
     /// Cuts the power of a coordinator's machine. Its peers get no notification.
     pub fn switch_coordinator_off(&mut self, coordinator: u8) {
         self.network.unplug(self.coordinator_machine(coordinator));

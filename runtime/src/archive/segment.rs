@@ -8,6 +8,7 @@ use super::{CHUNK_BYTES, CHUNKED_BYTES_MIN, ContentHasher, ContentId, Manifest};
 use crate::digest::Hash;
 use bytes::Bytes;
 use std::collections::VecDeque;
+use std::mem::take;
 use std::ops::Range;
 
 /// The average size of a run of small files.
@@ -91,6 +92,27 @@ impl Manifest {
             segment.id = Segment::id_of(&segment.parts);
         }
         segments
+    }
+
+    /// Divides the archive into ranges of `range_bytes`, and returns an id for each. Ranges of any
+    /// archives have the same data if they have the same id. `encoded` is this manifest.
+    #[must_use]
+    pub fn range_ids(&self, encoded: &[u8], range_bytes: u64) -> Vec<Hash> {
+        let prefix = (Manifest::hash_of(encoded), (super::HEADER_BYTES + encoded.len()) as u64);
+        let chunks = self.chunks().into_iter().map(|chunk| (chunk.hash, chunk.len));
+        let (mut ids, mut hasher, mut filled_bytes) = (Vec::new(), blake3::Hasher::new(), 0);
+        for (hash, len) in [prefix].into_iter().chain(chunks) {
+            let mut start = 0;
+            while start < len {
+                let end = len.min(start.saturating_add(range_bytes - filled_bytes));
+                hasher.update(&hash).update(&start.to_le_bytes()).update(&end.to_le_bytes());
+                filled_bytes = (filled_bytes + end - start) % range_bytes;
+                ids.extend((filled_bytes == 0).then(|| Hash::from(take(&mut hasher).finalize())));
+                start = end;
+            }
+        }
+        ids.extend((filled_bytes > 0).then(|| Hash::from(hasher.finalize())));
+        ids
     }
 }
 

@@ -189,6 +189,27 @@ fn scan(root: &Path, mode: ScanMode) -> Result<DirectoryArchive, ArchiveError> {
 }
 
 #[test]
+fn ranges_of_two_archives_have_the_same_id_only_if_they_have_the_same_data() {
+    const RANGE_BYTES: usize = 3 << 20;
+    let source = tempfile::tempdir().unwrap();
+    let mut data: Vec<u8> = (0..3 * CHUNK_BYTES + 5).map(|index| (index / 4_099) as u8).collect();
+    let [before, after] = [0, 1].map(|change| {
+        data[2 * CHUNK_BYTES as usize + 1] ^= change;
+        std::fs::write(source.path().join("m"), &data).unwrap();
+        let archive = scan(source.path(), ScanMode::Output).unwrap();
+        let manifest = archive.manifest();
+        let ids = manifest.range_ids(&manifest.to_bytes(), RANGE_BYTES as u64);
+        let stream = [archive.prefix(), &data].concat();
+        assert_eq!(ids.len(), stream.len().div_ceil(RANGE_BYTES));
+        ids.into_iter().zip(stream.chunks(RANGE_BYTES).map(Vec::from)).collect::<Vec<_>>()
+    });
+    let same: Vec<_> = before.iter().zip(&after).filter(|(old, new)| old.0 == new.0).collect();
+    // The first range has the manifest, and four overlap the changed chunk.
+    assert_eq!(same.len(), before.len() - 5);
+    assert!(same.iter().all(|(old, new)| old.1 == new.1));
+}
+
+#[test]
 fn a_changed_file_changes_only_its_own_segments() {
     let source = tempfile::tempdir().unwrap();
     let write = |name: &str, data: &[u8]| std::fs::write(source.path().join(name), data).unwrap();

@@ -279,7 +279,7 @@ pub(super) fn owning_object<'a>(directory: &Path, entry: &'a Path) -> Option<&'a
 }
 
 /// The incarnation in a name; `None` unless the name has the form of [`super::object_name`].
-fn incarnation_of(name: &str) -> Option<Incarnation> {
+pub(super) fn incarnation_of(name: &str) -> Option<Incarnation> {
     let (incarnation, rest) = name.strip_prefix('i')?.split_once("-w")?;
     let (workspace, rest) = rest.split_once("-j")?;
     let (job, hash) = rest.split_once('-')?;

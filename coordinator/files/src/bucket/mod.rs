@@ -147,6 +147,20 @@ impl Bucket {
         self.presign(Method::GET, &self.chunk_path(name, chunk_index)).await
     }
 
+    /// Has the bucket copy a chunk of one object to another, of the same job. Each argument is an
+    /// object's name and the index of a chunk. Returns whether the copy is complete.
+    pub async fn copy_chunk(&self, from: (&str, u64), to: (&str, u64)) -> bool {
+        let job_of = |name| garbage::incarnation_of(name).and(name.rsplit_once('-')).map(|it| it.0);
+        let copy = async {
+            let client = self.client().await.ok().filter(|_| job_of(from.0) == job_of(to.0))?;
+            let [from, to] = [from, to].map(|(name, index)| self.chunk_path(name, index));
+            client.copy(&from, &to).await.ok()?;
+            // Azure may continue in the background, and shows an empty blob until then.
+            client.head(&to).await.ok()
+        };
+        copy.await.is_some_and(|entry| entry.size > 0)
+    }
+
     /// Whether all chunks of an object exist, and no read has found it damaged.
     pub async fn is_intact(&self, object: &BucketObject) -> Result<bool, BucketError> {
         Ok(self.is_complete(object, &self.list(&self.object_path(&object.name)).await?))

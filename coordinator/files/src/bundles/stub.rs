@@ -15,17 +15,22 @@ use super::space::{EvacuationQuota, Shortage};
 use super::{BundleError, BundleStore, CopyLabel, EvacuationMetadata, FileList};
 use crate::bucket::{Bucket, BucketError, BucketObject};
 use bytes::Bytes;
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::ops::Bound;
 use std::sync::Arc;
 use yard_common::id::PrincipalId;
+use yard_common::id::{AttemptNumber, NodeId};
+use yard_proto::BUCKET_CHUNK_BYTES;
 use yard_runtime::archive::{ContentId, Entry, EntryKind, Manifest};
 use yard_runtime::digest::{Hash, Sha256};
 
 pub(super) const MANIFEST_FILE: &str = "manifest";
 const CHECKSUMS_FILE: &str = "checksums";
 const NOTE_FILE: &str = "IN-THE-BUCKET.txt";
+/// From how many objects an upload may reuse chunks.
+const SIMILAR_OBJECTS_MAX: usize = 4;
 
 /// An archive in the bucket, with the block checksums by which reads from it are verified.
 pub(super) struct RemoteData {
@@ -165,6 +170,39 @@ impl BundleStore {
             let Some((file, file_list_id)) = stub else { return Ok(None) };
             let checksums = read_stub_file(&file, file_list_id, CHECKSUMS_FILE);
             Ok(store.value_or_handle_damage(&file, checksums)?)
+        })
+        .await
+    }
+
+    /// The objects of the same task as `label` that are closest in size to `size_bytes`, and so may
+    /// be earlier versions of its files. Each has the ids of its chunks.
+    pub async fn similar_objects(
+        &self,
+        label: CopyLabel,
+        size_bytes: u64,
+    ) -> Result<Vec<(BucketObject, Vec<Hash>)>, BundleError> {
+        self.on_blocking_thread(move |store| {
+            let (attempt, node, name) = (AttemptNumber(0), NodeId(0), String::new());
+            let first = CopyLabel { attempt, node, name, ..label };
+            let mut stubs: Vec<_> = store.with_index(|index, _| {
+                let copies = index.copies_from(Bound::Included(first));
+                copies
+                    .take_while(|(_, it)| (it.label.job, it.label.task) == (label.job, label.task))
+                    .filter_map(|(bundle, copy)| {
+                        let stub = (Arc::clone(&bundle.file), copy.file_list);
+                        Some((copy.bucket_object()?.clone(), Reverse(bundle.used_wall_ms), stub))
+                    })
+                    .collect()
+            })?;
+            stubs.sort_by_key(|(object, age, _)| {
+                (object.size_bytes.abs_diff(size_bytes) / BUCKET_CHUNK_BYTES, *age)
+            });
+            let described = stubs.into_iter().filter_map(|(object, _, (file, file_list_id))| {
+                let encoded = read_stub_file(&file, file_list_id, MANIFEST_FILE).ok()?;
+                let manifest = Manifest::from_bytes(&encoded).ok()?;
+                Some((object, manifest.range_ids(&encoded, BUCKET_CHUNK_BYTES)))
+            });
+            Ok(described.take(SIMILAR_OBJECTS_MAX).collect())
         })
         .await
     }

@@ -17,12 +17,17 @@ use crate::limits::BUCKET_COPY_BYTES_MIN;
 use bytes::BytesMut;
 use tonic::{Code, Streaming};
 use yard_coordinator_files::bucket::{BucketError, BucketObject, object_name};
+use yard_coordinator_files::bundles::CopyLabel;
+use yard_proto::internal::SimilarObject;
 use yard_proto::internal::{
     BucketUpload, EvacuatedCopyHeader, PutOutputRequest, PutOutputResponse,
 };
 use yard_proto::{BUCKET_BLOCK_BYTES, BUCKET_CHUNK_BYTES};
 use yard_runtime::archive::Manifest;
 use yard_runtime::digest::Sha256;
+
+/// How many chunks of one object an upload may reuse, which limits the size of a response.
+const REUSED_CHUNKS_MAX: usize = 16_384;
 
 impl Api {
     /// Reports whether a copy is already stored and, if not, where it must go. Fails if there is no
@@ -36,8 +41,8 @@ impl Api {
         let store = &self.output_copies;
         let stored_copy = store.describe_copy(label.clone()).await.map_err(storage_refusal)?;
         let stored_retention = stored_copy.and_then(|(_owner, retention, _wall_ms)| retention);
-        if let Some(stored) = stored_retention.filter(|stored| stored.version == retention.version)
-        {
+        let is_repair = stored_retention.as_ref().is_some_and(|it| it.version == retention.version);
+        if let Some(stored) = stored_retention.filter(|_| is_repair) {
             let is_intact = match &stored.object {
                 Some(object) => store.bucket()?.is_intact(object).await?,
                 None => true,
@@ -57,6 +62,7 @@ impl Api {
         let may_share = crate::stored_trees::may_share_segments(&self.raft.state().1);
         let mut local_bytes = if may_share { 0 } else { header.size_bytes };
         let bucket = store.bucket().ok().filter(|_| is_eligible);
+        let mut similar_objects = Vec::new();
         if let Some(bucket) = bucket {
             if let Some(obstacle) = self.bucket_health.upload_obstacle().await {
                 return Err(Refusal::without_error_code(Code::FailedPrecondition, obstacle));
@@ -66,17 +72,39 @@ impl Api {
             let result = store.check_object_fits(copy, header.size_bytes, bytes_max, quota).await;
             result.map_err(storage_refusal)?;
             local_bytes = 0;
+            // A damaged object may have got its damage from those.
+            if header.size_bytes > BUCKET_CHUNK_BYTES && !is_repair {
+                similar_objects = self.similar_objects(label, header.size_bytes).await?;
+            }
         }
         store.check_evacuated_fits(owner, local_bytes, quota).await.map_err(storage_refusal)?;
         Ok(PutOutputResponse {
             uses_bucket: bucket.is_some(),
             // Agents of 0.26.0 hash large files in chunks only if this is set.
             accepts_chunks: true,
+            similar_objects,
             ..Default::default()
         })
     }
 
-    /// Presigns the upload of one chunk.
+    /// The intact objects whose chunks the upload of a copy may reuse.
+    async fn similar_objects(
+        &self,
+        label: CopyLabel,
+        size_bytes: u64,
+    ) -> Result<Vec<SimilarObject>, Refusal> {
+        let candidates = self.output_copies.similar_objects(label, size_bytes).await;
+        let mut objects = Vec::new();
+        for (object, mut ids) in candidates.map_err(storage_refusal)? {
+            if self.output_copies.bucket()?.is_intact(&object).await? {
+                ids.truncate(REUSED_CHUNKS_MAX);
+                objects.push(SimilarObject { name: object.name, chunk_ids: ids.concat().into() });
+            }
+        }
+        Ok(objects)
+    }
+
+    /// Presigns the upload of one chunk, unless the bucket can copy it from another object.
     pub(super) async fn presign_chunk_upload(
         &self,
         admission: &EvacuatedCopy,
@@ -88,6 +116,14 @@ impl Api {
             return Err(Refusal::without_error_code(Code::ResourceExhausted, message));
         }
         let name = self.name_of_object(admission, upload)?;
+        let source = (upload.source_object.as_str(), upload.source_chunk_index);
+        if bucket.copy_chunk(source, (&name, upload.chunk_index)).await {
+            return Ok(PutOutputResponse {
+                uses_bucket: true,
+                is_stored: true,
+                ..Default::default()
+            });
+        }
         let chunk_url = bucket.upload_url(&name, upload.chunk_index).await?;
         Ok(PutOutputResponse { uses_bucket: true, chunk_url, ..Default::default() })
     }

@@ -2,6 +2,7 @@
 
 use super::{await_safe_step, checkpoint_archives, host_of_rank_0, show, submit};
 use crate::multi_host::hosts::MultiHostCluster;
+use crate::multi_host::soak::add_bucket;
 use crate::world::{await_some, await_true};
 use std::fs;
 use std::os::unix::fs::FileExt;
@@ -127,20 +128,45 @@ fn a_second_save_sends_only_the_files_that_have_changed_as_root() {
 }
 
 #[test]
+#[ignore = "slow: needs an S3 server"]
+fn a_changed_tenth_of_a_file_is_all_that_its_node_sends_to_the_bucket_as_root() {
+    let mut hosts = MultiHostCluster::start_with_short_lease(1);
+    let _bucket = add_bucket(&mut hosts);
+    let script = r#"work=$PWD; cd $YARD_CHECKPOINT_DIR
+        mkdir s1; head -c 150M /dev/urandom > s1/w; yard report --checkpoint s1 --step 1
+        until [ -e $work/go ]; do sleep 0.02; done
+        cp -r s1 s2; head -c 15M /dev/urandom | dd of=s2/w bs=1M conv=notrunc
+        yard report --checkpoint s2 --step 2; md5sum < s2/w > $work/sum; exec sleep 1000"#;
+    let job = submit(&hosts.home, "checkpoint: {mode: published, notice: 0s}", script);
+    await_durable(&hosts, &job);
+    let sent_before = hosts.sent_mib(hosts.host_machine(1));
+    fs::write(hosts.home.work_dir().join("go"), "").expect("the disk has free space");
+    await_safe_step(&hosts.home, &job, 2);
+    let mib = hosts.sent_mib(hosts.host_machine(1)) - sent_before;
+    assert!((15.0..35.0).contains(&mib), "{mib} of 150 MiB");
+    hosts.switch_host_off(1);
+    hosts.yard(&["files", "get", &format!("{job}:checkpoint/s2/w")]).run_ok();
+    let mut check = std::process::Command::new("sh");
+    let check = check.args(["-c", "md5sum < w | cmp - sum"]).current_dir(hosts.home.work_dir());
+    assert!(check.status().expect("the shell starts").success());
+}
+
+#[test]
 fn a_damaged_chunk_comes_from_another_copy_as_root() {
     let hosts = MultiHostCluster::start(2);
     let job = submit(&hosts.home, "checkpoint: {mode: published, notice: 0s}", SCRIPT);
     await_durable(&hosts, &job);
     let [origin, replica] = [host_of_rank_0(&hosts.home), 3 - host_of_rank_0(&hosts.home)];
-    let archive = checkpoint_archives(&hosts.disk(origin).join("agent")).pop().expect("it has one");
+    let archive =
+        checkpoint_archives(&hosts.disk(replica).join("agent")).pop().expect("it has one");
     let file = fs::File::options().write(true).open(archive).expect("the test can write it");
     file.write_all_at(&[0; 64], 11 << 20).expect("the disk has free space");
-    hosts.yard(&["node", "drain", &hosts.node_name(replica)]).run_ok();
-    let before = received_mib(&hosts, origin);
+    hosts.yard(&["node", "drain", &hosts.node_name(origin)]).run_ok();
+    let before = received_mib(&hosts, replica);
     hosts.yard(&["requeue", &job]).run_ok();
     hosts.yard(&["wait", &job]).run_ok();
     hosts.yard(&["logs", &job]).run_ok().assert_stdout_has(&["rank 0: 1 sums, 0: OK\n"]);
-    let mib = received_mib(&hosts, origin) - before;
+    let mib = received_mib(&hosts, replica) - before;
     assert!((4.0..6.0).contains(&mib), "the second chunk has 4 MiB, but {mib} MiB have moved");
 }
 

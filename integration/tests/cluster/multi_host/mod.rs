@@ -19,7 +19,7 @@ mod one_writer;
 mod power_cuts;
 mod recovery;
 mod scheduling;
-mod soak;
+pub(crate) mod soak;
 
 pub(crate) use yard_harness::hosts;
 use yard_harness::trials;

@@ -1,7 +1,7 @@
 //! A soak test: gangs, arrays, a scoring job and a pipeline run under power cuts, erased disks,
 //! partitions and full disks. A seed determines the faults, but not their timing.
 //! `YARD_SEEDS=first..end` selects the seeds. One host sends at 1 Mbit/s, some outputs are large,
-//! and with an odd seed the cluster has a bucket. The results are checked without one coordinator.
+//! and with an odd seed the cluster has a bucket. One coordinator is erased before the final check.
 //!
 //! The oracle does not ask the cluster. Each file and log is a function of its job's name, its task
 //! and its rank, so the test computes what must be served. There is one fault at a time, which the
@@ -143,7 +143,7 @@ fn check_large_job(hosts: &MultiHostCluster, id: &str, round: usize) {
     assert!(status.expect("the shell starts").success(), "job {id}");
 }
 
-fn add_bucket(hosts: &mut MultiHostCluster) -> BucketServer {
+pub(crate) fn add_bucket(hosts: &mut MultiHostCluster) -> BucketServer {
     let address = Network::address(USER_MACHINE);
     let server = BucketServer::start(BucketKind::S3, &hosts.home.path("bucket"), &address);
     for id in hosts.coordinator_ids() {
@@ -260,8 +260,8 @@ fn soak(seed: u64) {
         jobs.extend(new_jobs);
     }
     assert!(bucket.as_ref().is_none_or(|bucket| !bucket.chunk_paths().is_empty()));
-    let absent = rng.choose(&hosts.coordinator_ids().collect::<Vec<_>>()).expect("there are three");
-    hosts.kill_coordinator(absent);
+    let erased = rng.choose(&hosts.coordinator_ids().collect::<Vec<_>>()).expect("there are three");
+    hosts.erase_coordinator(erased);
     large_jobs.iter().for_each(|(id, round)| check_large_job(&hosts, id, *round));
     for round in 0..ROUND_COUNT {
         let (version, path) =
@@ -275,7 +275,6 @@ fn soak(seed: u64) {
         let directory = download(&hosts, &format!("{id}:results"));
         assert_scores(&read(&directory.path().join("results/results.jsonl")));
     }
-    hosts.start_coordinator(absent);
     let other_ids = scoring_jobs.iter().chain(large_jobs.iter().map(|(id, _)| id));
     for id in jobs.iter().map(|job| &job.id).chain(other_ids) {
         // The command names the erased nodes, on which it cannot delete anything.

@@ -18,6 +18,7 @@ use crate::limits::{
 };
 use bytes::Bytes;
 use parking_lot::Mutex;
+use std::collections::HashMap;
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -26,11 +27,13 @@ use tokio::sync::{Semaphore, mpsc};
 use tokio::task::{JoinError, JoinSet};
 use tokio::time::{Instant, sleep};
 use tonic::{Code, Status};
+use yard_proto::internal::SimilarObject;
 use yard_proto::internal::put_output_request::Payload;
 use yard_proto::internal::{BucketUpload, PutOutputRequest};
 use yard_proto::{BUCKET_BLOCK_BYTES, BUCKET_CHUNK_BYTES};
 use yard_runtime::archive::{ArchiveError, Manifest, StreamChecker, manifest_byte_range};
 use yard_runtime::backoff::Backoff;
+use yard_runtime::digest::Hash;
 
 /// The shortest and the longest delay before another try of a chunk.
 const RETRY_DELAY_MS_MIN: u64 = 250;
@@ -56,7 +59,6 @@ pub(super) struct UploadedObject {
 
 /// The data that the uploads of one archive's chunks share.
 struct Upload {
-    id: Bytes,
     /// Any of these can presign a URL. The first has directed the archive to the bucket.
     coordinators: Vec<link::Client>,
     /// How often a coordinator has failed to. It selects the one to ask.
@@ -77,6 +79,8 @@ struct StubBuilder {
     /// `None` until the manifest is complete.
     checker: Option<StreamChecker>,
     checksums: Vec<u8>,
+    /// The id of each chunk, once the manifest is complete.
+    chunk_ids: Vec<Hash>,
 }
 
 impl Default for ChunkPermits {
@@ -94,22 +98,30 @@ impl Default for ChunkPermits {
 impl UploadedObject {
     /// Builds the stub's header, by adding this upload's id to the archive's header message.
     pub(super) fn stub_header(&self, header_message: PutOutputRequest) -> PutOutputRequest {
-        with_upload(header_message, BucketUpload { id: self.upload_id.clone(), chunk_index: 0 })
+        with_upload(
+            header_message,
+            BucketUpload { id: self.upload_id.clone(), ..Default::default() },
+        )
     }
 }
 
 /// Uploads the archive that arrives in `pieces`. `header_message` identifies the archive to
-/// `coordinators`, which presign the URL of each chunk.
+/// `coordinators`, which presign the URL of each chunk. A chunk that one of `similar_objects` has
+/// is copied within the bucket instead.
 pub(super) async fn upload_to_bucket(
     permits: &ChunkPermits,
     coordinators: Vec<link::Client>,
-    header_message: PutOutputRequest,
+    (header_message, similar_objects): (PutOutputRequest, &[SimilarObject]),
     mut pieces: mpsc::Receiver<Bytes>,
 ) -> Result<UploadedObject, EvacuationProblem> {
+    let mut sources: HashMap<&Hash, (&str, u64)> = HashMap::new();
+    for object in similar_objects {
+        let places = (0..).map(|index| (object.name.as_str(), index));
+        sources.extend(object.chunk_ids.as_chunks().0.iter().zip(places));
+    }
     let id = Bytes::copy_from_slice(&rand::random::<[u8; 16]>());
     let bucket = BucketClient::default();
     let upload = Arc::new(Upload {
-        id: id.clone(),
         coordinators,
         presign_failure_count: AtomicUsize::new(0),
         progress_at: Mutex::new(None),
@@ -140,10 +152,15 @@ pub(super) async fn upload_to_bucket(
         let data = chunk.clone();
         let verify = move || builder.add_chunk(&data).map(|()| builder).map_err(io::Error::other);
         builder = run_blocking(verify).await.map_err(|_| temporary_problem(CHANGED_FILE_CAUSE))?;
+        let source = builder.chunk_ids.get(chunk_index as usize).and_then(|id| sources.get(id));
+        let (source_object, source_chunk_index) = source.copied().unwrap_or_default();
+        let source_object = source_object.into();
+        let request =
+            BucketUpload { id: id.clone(), chunk_index, source_object, source_chunk_index };
         let upload = Arc::clone(&upload);
         chunk_uploads.spawn(async move {
             let _permit = permit;
-            upload.put_chunk_with_retries(chunk_index, chunk).await
+            upload.put_chunk_with_retries(request, chunk).await
         });
     }
     let stub_data = builder.finish().ok_or_else(|| temporary_problem(CHANGED_FILE_CAUSE))?;
@@ -156,15 +173,16 @@ pub(super) async fn upload_to_bucket(
 impl Upload {
     async fn put_chunk_with_retries(
         &self,
-        index: u64,
+        request: BucketUpload,
         data: Bytes,
     ) -> Result<(), EvacuationProblem> {
         let started_at = Instant::now();
         let mut backoff = Backoff::new(RETRY_DELAY_MS_MIN, RETRY_DELAY_MS_MAX);
         let mut try_count = 0;
         loop {
-            let failure = match self.presign(index).await? {
-                Ok(url) => self.bucket.put(&url, data.clone()).await.err(),
+            let failure = match self.presign(request.clone()).await? {
+                Ok(None) => None,
+                Ok(Some(url)) => self.bucket.put(&url, data.clone()).await.err(),
                 Err(status) => Some(status),
             };
             let Some(status) = failure else {
@@ -185,9 +203,12 @@ impl Upload {
         }
     }
 
-    /// Requests the URL of a chunk. The inner error may be gone at the next try.
-    async fn presign(&self, chunk_index: u64) -> Result<Result<String, Status>, EvacuationProblem> {
-        let upload = BucketUpload { id: self.id.clone(), chunk_index };
+    /// Requests the URL of a chunk; `None` if the bucket has copied the chunk. The inner error may
+    /// be gone at the next try.
+    async fn presign(
+        &self,
+        upload: BucketUpload,
+    ) -> Result<Result<Option<String>, Status>, EvacuationProblem> {
         let message = with_upload(self.header_message.clone(), upload);
         let failure_count = self.presign_failure_count.load(Ordering::Relaxed);
         let coordinator = self.coordinators[failure_count % self.coordinators.len()].clone();
@@ -195,7 +216,7 @@ impl Upload {
             Ok(response) if response.is_job_removed => {
                 Err(temporary_problem("the job was removed during the upload"))
             }
-            Ok(response) => Ok(Ok(response.chunk_url)),
+            Ok(response) => Ok(Ok((!response.is_stored).then_some(response.chunk_url))),
             Err(status) => {
                 let reason = format!("cannot get a URL of the bucket: {}", status.message());
                 if status.code() == Code::ResourceExhausted {
@@ -225,7 +246,9 @@ impl StubBuilder {
         self.prefix.extend_from_slice(block);
         let range = manifest_byte_range(&self.prefix, EVACUATED_LIST_BYTES_MAX)?;
         if let Some(range) = range.filter(|range| range.end <= self.prefix.len()) {
-            let manifest_hash = Manifest::hash_of(&self.prefix[range.clone()]);
+            let encoded = &self.prefix[range.clone()];
+            let manifest_hash = Manifest::hash_of(encoded);
+            self.chunk_ids = Manifest::from_bytes(encoded)?.range_ids(encoded, BUCKET_CHUNK_BYTES);
             let checker = StreamChecker::new(manifest_hash, EVACUATED_LIST_BYTES_MAX);
             self.checker.insert(checker).update(&self.prefix)?;
             self.prefix.truncate(range.end);

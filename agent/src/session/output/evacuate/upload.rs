@@ -25,6 +25,7 @@ use yard_agent_sys::wall_ms;
 use yard_common::id::MemberId;
 use yard_core::agent::coordinators_by_log_replica_preference;
 use yard_core::checkpoints::DurableStorage;
+use yard_proto::internal::SimilarObject;
 use yard_proto::internal::put_output_request::Payload;
 use yard_proto::internal::{
     AssignmentRef, EvacuatedCopyHeader, OutputHeader, OutputListing, PutOutputRequest,
@@ -217,7 +218,10 @@ impl<'a> Uploader<'a> {
 
                 match &response {
                     Ok(response) if response.uses_bucket => {
-                        bucket_coordinator = client.clone().ok();
+                        let similar_objects = response.similar_objects.clone();
+                        let client = client.clone().ok();
+                        bucket_coordinator =
+                            bucket_coordinator.or(client.zip(Some(similar_objects)));
                     }
                     Err(status) if is_unreachable(status) => {
                         self.lock_clients().insert(*id, Err(status.clone()));
@@ -270,7 +274,7 @@ impl<'a> Uploader<'a> {
     async fn upload_object(
         &self,
         copy: &CopySpec,
-        coordinator: link::Client,
+        (coordinator, similar_objects): (link::Client, Vec<SimilarObject>),
         query_message: PutOutputRequest,
     ) -> Result<UploadedObject, EvacuationProblem> {
         let (piece_tx, piece_rx) = mpsc::channel(QUEUED_PIECES_MAX);
@@ -280,7 +284,7 @@ impl<'a> Uploader<'a> {
         let coordinators = [coordinator].into_iter().chain(others).collect();
         let (archive_result, upload_result) = tokio::join!(
             stream_archive(self.session, copy, piece_tx),
-            upload_to_bucket(permits, coordinators, query_message, piece_rx)
+            upload_to_bucket(permits, coordinators, (query_message, &similar_objects), piece_rx)
         );
         archive_result.map_err(archive_problem).and(upload_result)
     }
