@@ -14,7 +14,6 @@ use std::sync::Arc;
 use std::time::Instant;
 use tokio::sync::{Mutex, OwnedMutexGuard};
 use tokio::task::spawn_blocking;
-use yard_agent_base::flush::FlushBatch;
 use yard_agent_base::output_record::OutputRecord;
 use yard_agent_base::output_seal::{OutputSeal, content_hash, fingerprint};
 use yard_agent_base::paths::Paths;
@@ -49,7 +48,7 @@ struct Verdict {
 /// Exclusive access to the outputs of one attempt. Its methods perform blocking I/O.
 pub(crate) struct LockedOutputs {
     paths: Paths,
-    key: AttemptKey,
+    pub(crate) key: AttemptKey,
     verdicts: OwnedMutexGuard<Verdicts>,
 }
 
@@ -84,15 +83,6 @@ impl OutputVerifier {
 }
 
 impl LockedOutputs {
-    /// Flushes the attempt's outputs to disk.
-    pub(crate) fn flush(&self) -> io::Result<()> {
-        let directory = self.paths.outputs(self.key.job, self.key.task, self.key.attempt);
-        let mut batch = FlushBatch::default();
-        batch.add_tree(&directory);
-        batch.add_ancestors(&directory, self.paths.root());
-        batch.flush()
-    }
-
     /// The seal of an output's present contents.
     pub(crate) fn seal(&mut self, name: &str) -> io::Result<OutputSeal> {
         self.verdicts.remove(name);

@@ -9,7 +9,6 @@ use yard_agent_base::output_record::OutputRecord;
 use yard_agent_base::own_files;
 use yard_agent_base::paths::Paths;
 use yard_common::id::{AttemptNumber, JobId, TaskIndex};
-use yard_runtime::files;
 
 /// An attempt with outputs on this node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -38,10 +37,10 @@ impl AttemptKey {
         paths.copy_queue().join(format!("{}.{}.{}", self.job, self.task, self.attempt))
     }
 
+    /// Does not flush the queue. After a restart, a review of all attempts finds missing copies.
     pub(crate) fn enqueue(self, paths: &Paths) -> io::Result<()> {
         own_files::create_directory(&paths.copy_queue(), 0o700)?;
-        fs::File::create(self.queue_entry_path(paths))?;
-        files::flush_directory(&paths.copy_queue()).map_err(io::Error::other)
+        fs::File::create(self.queue_entry_path(paths)).map(drop)
     }
 
     pub(crate) fn dequeue(self, paths: &Paths) {

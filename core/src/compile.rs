@@ -19,6 +19,7 @@ use yard_common::spec::policy::{self, ORIGINAL_NAME_ANNOTATION};
 use yard_common::spec::retry::{self as spec_retry, Budget};
 use yard_common::spec::run::{Command, Launch};
 use yard_common::spec::scalar::Auto;
+use yard_common::spec::storage::Output;
 use yard_common::spec::time::NotBefore;
 use yard_common::spec::{JobSpec, array::Indices};
 
@@ -102,6 +103,7 @@ pub fn compile(spec: &JobSpec, context: &CompileContext<'_>) -> CompiledJob {
         shared_storage_marker: names_shared_storage(spec).then_some(true),
         pinned_data: pinned_data(spec),
         retention: Retention::of(spec, &main_shape),
+        chained_outputs_marker: can_chain_outputs(spec).then_some(true),
         owner_secrets: None,
         original_name_hash: original_name_hash(spec),
         stall_timeout_ms: spec.stall.kill.map(|timeout| timeout.ms()),
@@ -148,9 +150,23 @@ fn may_prepare_slowly(spec: &JobSpec) -> bool {
         || spec.checkpoint.as_ref().is_some_and(|checkpoint| checkpoint.is_managed())
 }
 
+/// Whether each task of a chain can get its own outputs. A `prepare` command would run only with
+/// those of the first, and without code, a path is in a directory that all tasks share.
+fn can_chain_outputs(spec: &JobSpec) -> bool {
+    let is_per_task = |output: &Output| match output {
+        Output::Default => true,
+        Output::Workdir(_) => spec.code.is_some(),
+        Output::Under { .. } | Output::Path(_) => false,
+    };
+    (spec.array.is_some() || spec.sweep.is_some())
+        && !spec.outputs.0.is_empty()
+        && spec.outputs.0.values().all(is_per_task)
+        && spec.prepare.is_none()
+        && !names_shared_storage(spec)
+}
+
 /// Whether the job has a writable directory that is not private to one attempt.
 fn names_shared_storage(spec: &JobSpec) -> bool {
-    use yard_common::spec::storage::Output;
     let is_outside_attempt =
         |output: &Output| matches!(output, Output::Path(_) | Output::Under { .. });
     let has_node_workdir = spec.workdir.as_ref().is_some_and(|it| it.as_str().starts_with('/'))

@@ -1,9 +1,12 @@
 //! The record of the files that a node keeps for a finished attempt. It is stored with the
 //! attempt's logs, and is removed with them.
 
+use crate::flush::FlushBatch;
 use minicbor::{Decode, Encode};
 use std::fs::File;
 use std::io;
+use std::io::Write;
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 use std::time::Duration;
 use yard_common::id::MemberId;
@@ -118,6 +121,22 @@ impl OutputRecord {
         let bytes = minicbor::to_vec(&record).map_err(io::Error::other)?;
         files::write_durably(&attempt_dir.join(FILE_NAME), &bytes, PRIVATE_MODE)
             .map_err(io::Error::other)
+    }
+
+    /// Stores the record. An attempt's first record is added to `batch`, and a crash may damage it
+    /// until that is flushed.
+    ///
+    /// # Errors
+    /// If the record cannot be written.
+    pub fn store(self, attempt_dir: &Path, batch: &mut FlushBatch) -> io::Result<()> {
+        let bytes = minicbor::to_vec(&self).map_err(io::Error::other)?;
+        let path = attempt_dir.join(FILE_NAME);
+        let file = File::options().write(true).create_new(true).mode(PRIVATE_MODE).open(&path);
+        match file.and_then(|mut file| file.write_all(&bytes)) {
+            Ok(()) => batch.add_path(&path),
+            Err(_) => OutputRecord::update(attempt_dir, |_| self)?,
+        }
+        Ok(())
     }
 
     /// When the output or the undeclared files with this name expire; `u64::MAX` for never.

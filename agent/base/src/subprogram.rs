@@ -60,8 +60,8 @@ pub enum Subprogram {
     MpiWatch { kind: MpiKind, library: Option<PathBuf> },
     /// Checks that the node at `node_rank` can reach all nodes in the file `table`.
     NetworkCheck { node_rank: usize, table: PathBuf },
-    /// Prints the archive of `directory`.
-    Pack { account: String, directory: PathBuf },
+    /// Prints the archive of each directory that its input names.
+    Pack { account: String },
     /// Serves PMIx with this `library`.
     PmixServer { library: PathBuf },
     /// Installs the packages of the assignment in a spare's `directory`.
@@ -137,7 +137,7 @@ impl Subprogram {
             Self::NetworkCheck { node_rank, table } => {
                 line(&[&"network-check", &node_rank.to_string(), table], NONE)
             }
-            Self::Pack { account, directory } => line(&[&"pack", account, directory], NONE),
+            Self::Pack { account } => line(&[&"pack", account], NONE),
             Self::PmixServer { library } => line(&[&"pmix-server", library], NONE),
             Self::PrefetchPackages { directory } => line(&[&"prefetch-packages", directory], NONE),
             Self::PythonPackages => line(&[&"python-packages"], NONE),
@@ -205,9 +205,7 @@ impl Subprogram {
             ["network-check", node_rank, _] => {
                 Self::NetworkCheck { node_rank: node_rank.parse().ok()?, table: path(2) }
             }
-            ["pack", account, _] | ["pack", account, _, "evacuate", ..] => {
-                Self::Pack { account: account.into(), directory: path(2) }
-            }
+            ["pack", account] => Self::Pack { account: account.into() },
             ["pmix-server", _] => Self::PmixServer { library: path(1) },
             ["prefetch-packages", _] => Self::PrefetchPackages { directory: path(1) },
             ["python-packages"] => Self::PythonPackages,

@@ -2,13 +2,18 @@
 //! directory of outputs.
 //!
 //! - `yard unpack` runs as the job's user, and reads the bundle from standard input.
-//! - `yard pack` switches to the job's user, and writes the bundle to standard output.
+//! - `yard pack` switches to the job's user, and reads paths that each end with a NUL byte. For
+//!   each, it prints the length of the bundle as a big-endian `u64`, and then the bundle.
 
 use std::error::Error;
+use std::ffi::OsString;
 use std::fs::File;
 use std::io::{self, Write};
+use std::io::{BufRead, BufWriter};
 use std::os::fd::AsFd;
+use std::os::unix::ffi::OsStringExt;
 use std::path::Path;
+use std::path::PathBuf;
 use std::process::ExitCode;
 use yard_agent_base::account::resolve_account_argument;
 use yard_agent_sys::become_user;
@@ -30,22 +35,28 @@ fn unpack_stdin_to(directory: &Path) -> Result<(), Box<dyn Error>> {
 
 /// Runs `yard pack`.
 #[must_use]
-pub fn pack_main(account: &str, directory: &Path) -> ExitCode {
-    print_error_and_get_exit_code(
-        "the directory cannot be read",
-        pack_to_stdout(account, directory),
-    )
+pub fn pack_main(account: &str) -> ExitCode {
+    print_error_and_get_exit_code("the directory cannot be read", pack_to_stdout(account))
 }
 
-fn pack_to_stdout(account_argument: &str, directory: &Path) -> Result<(), Box<dyn Error>> {
+fn pack_to_stdout(account_argument: &str) -> Result<(), Box<dyn Error>> {
     if let Some(identity) = resolve_account_argument(account_argument)? {
         become_user(&identity)?;
     }
-    let mut stdout = File::from(io::stdout().as_fd().try_clone_to_owned()?);
-    let archive = DirectoryArchive::scan(directory, ScanMode::Output, &|_, _| {})?;
-    stdout.write_all(archive.prefix())?;
-    for position in 0..archive.segments().len() {
-        stdout.write_all(&archive.read_segment(position)?)?;
+    let stdout = File::from(io::stdout().as_fd().try_clone_to_owned()?);
+    // The default size of a pipe would wake the agent 16 times as often.
+    let _ = rustix::pipe::fcntl_setpipe_size(&stdout, 1 << 20);
+    let mut stdout = BufWriter::new(stdout);
+    for path in io::stdin().lock().split(0) {
+        let directory = PathBuf::from(OsString::from_vec(path?));
+        let archive = DirectoryArchive::scan(&directory, ScanMode::Output, &|_, _| {})?;
+        let content_bytes: u64 = archive.segments().iter().map(|segment| segment.len).sum();
+        stdout.write_all(&(archive.prefix().len() as u64 + content_bytes).to_be_bytes())?;
+        stdout.write_all(archive.prefix())?;
+        for position in 0..archive.segments().len() {
+            stdout.write_all(&archive.read_segment(position)?)?;
+        }
+        stdout.flush()?;
     }
     Ok(())
 }

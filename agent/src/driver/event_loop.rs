@@ -418,6 +418,9 @@ impl EventLoop {
                 Ok(Request::CopyWait(id, reason, since_wall_ms)) => {
                     self.on_copy_wait(id, reason, since_wall_ms);
                 }
+                Ok(Request::TasksSaved(id, count)) => {
+                    self.automaton_inputs.push_back(Input::TasksSaved(id, count));
+                }
                 Ok(Request::FetchResult(id, result)) => self.on_fetch_result(id, result),
                 Ok(Request::SaveResult(id, losses)) => self.on_save_result(id, &losses),
                 Ok(Request::StagedDataReleased(id)) => self.on_data_released(id),

@@ -188,6 +188,8 @@ pub(super) enum Request {
     SlowStage(AssignmentId, &'static str, u64),
     /// The outputs wait for their second copy, for this reason and since this time.
     CopyWait(AssignmentId, String, u64),
+    /// The outputs of this many tasks of a running chain are saved.
+    TasksSaved(AssignmentId, u32),
     /// The stages have fetched everything that an assignment needs, or one has failed.
     FetchResult(AssignmentId, Result<(), StartFailure>),
     /// The stages have finished saving; the messages describe the data that could not be saved.
@@ -403,6 +405,18 @@ impl DriverHandle {
         since_wall_ms: u64,
     ) -> Result<(), DriverError> {
         self.send(Request::CopyWait(id, reason, since_wall_ms)).await
+    }
+
+    /// Reports that the outputs of the first `count` tasks of a running chain are saved.
+    ///
+    /// # Errors
+    /// If the driver has stopped.
+    pub async fn report_tasks_saved(
+        &self,
+        id: AssignmentId,
+        count: u32,
+    ) -> Result<(), DriverError> {
+        self.send(Request::TasksSaved(id, count)).await
     }
 
     /// Reports that the stages have fetched everything that an assignment needs, or that one

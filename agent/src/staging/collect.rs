@@ -2,20 +2,24 @@
 //! flushes and seals them, records how long the node keeps them, and queues the outputs for
 //! copying.
 
+use super::chain::attempts_with_files;
 use super::{Stage, StageFuture, StagedAssignment};
 use crate::limits::{FINISHED_JOB_RETENTION_MS, OUTPUT_NOTE_BYTES_MAX};
 use crate::output_verifier::{INTERRUPTED_OUTPUT_NOTE, LockedOutputs};
 use crate::uncopied_outputs::AttemptKey;
+use std::collections::BTreeSet;
 use std::path::Path;
 use std::{fs, io};
 use tokio::process::Command;
 use tokio::task::spawn_blocking;
+use yard_agent_base::flush::FlushBatch;
 use yard_agent_base::logs::AttemptLogs;
 use yard_agent_base::output_record::{DeclaredOutput, OutputRecord, UndeclaredFiles};
 use yard_agent_base::output_size::has_no_files;
 use yard_agent_base::paths::Paths;
 use yard_agent_base::subprogram::Subprogram;
 use yard_agent_base::task_files::create_directories;
+use yard_agent_data::outputs::warnings_of_earlier_task;
 use yard_agent_data::outputs::{
     COLLECTION_PLAN_FILE, CollectionPlan, CollectionWarnings, OutputSource, cluster_stored_outputs,
     has_files_to_collect, needs_collection, reclaim_outputs_directory,
@@ -59,30 +63,40 @@ impl Stage for CollectStage {
     }
 }
 
-/// Runs the collector if there are files to collect, stores the attempt's output record, and
-/// deletes the collection plan. Returns a message if the files may not be on disk. Collection
-/// errors go into the record instead.
 async fn collect_outputs(staged: &StagedAssignment) -> Vec<String> {
-    let Some(attempt) = AttemptKey::for_assignment(staged) else { return Vec::new() };
-    let mut record = new_record(staged);
-    collect_files(staged, attempt, &mut record).await;
-    let plan_path = staged.shim_dir.join(COLLECTION_PLAN_FILE);
-    if record.outputs.is_empty() && record.undeclared_files.is_none() {
-        let _ = fs::remove_file(plan_path);
-        return Vec::new();
-    }
-    let paths = staged.context.paths.clone();
-    let shim_dir = staged.shim_dir.clone();
-    let mut outputs = staged.context.session.outputs.lock(attempt).await;
-    let finish = move || {
-        let flush_result = outputs.flush();
-        if let Err(error) = store_record(&paths, attempt, record, &mut outputs) {
-            let job = attempt.job;
-            tracing::warn!(%job, %error, "cannot write the record of a job's outputs");
+    collect_attempts(staged, &attempts_with_files(staged), /* has_last */ true).await
+}
+
+/// Collects the files of attempts, each with its position in the chain, and stores their records.
+/// `has_last` means that they end with the last task that has started; the collection plan is then
+/// deleted. Returns a message if the files may not be on disk. Collection errors go into the
+/// records instead.
+pub(super) async fn collect_attempts(
+    staged: &StagedAssignment,
+    attempts: &[(usize, AttemptKey)],
+    has_last: bool,
+) -> Vec<String> {
+    let (paths, shim_dir) = (staged.context.paths.clone(), staged.shim_dir.clone());
+    // This precedes the first `await`, so that it happens even if the save has timed out.
+    let reclaim = |(_, key): &(usize, AttemptKey)| {
+        reclaim_outputs_directory(&paths.outputs(key.job, key.task, key.attempt))
+    };
+    let reclaim_results: Vec<_> = attempts.iter().map(reclaim).collect();
+    let mut collected = Vec::new();
+    for (index, (attempt, reclaim_result)) in attempts.iter().zip(reclaim_results).enumerate() {
+        let mut record = new_record(staged);
+        let is_last = has_last && index + 1 == attempts.len();
+        collect_files(staged, *attempt, is_last, reclaim_result, &mut record).await;
+        if !record.outputs.is_empty() || record.undeclared_files.is_some() {
+            collected.push((record, staged.context.session.outputs.lock(attempt.1).await));
         }
+    }
+    let finish = move || {
+        let has_files = !collected.is_empty();
+        let flush_result = store_records(&paths, collected);
         // If the plan returned after a power failure, the collection would be repeated, from files
         // that were never flushed.
-        if fs::remove_file(plan_path).is_ok() {
+        if has_last && fs::remove_file(shim_dir.join(COLLECTION_PLAN_FILE)).is_ok() && has_files {
             let _ = files::flush_directory(&shim_dir);
         }
         flush_result
@@ -93,12 +107,17 @@ async fn collect_outputs(staged: &StagedAssignment) -> Vec<String> {
     }
 }
 
-/// Moves the files that the collection plan covers, and adds the results to `record`.
-async fn collect_files(staged: &StagedAssignment, attempt: AttemptKey, record: &mut OutputRecord) {
-    // The plan names the first task of a chain, but the files belong to the last task that started.
+/// Moves the files that the collection plan covers, and adds the results to `record`. The shim has
+/// moved the outputs of all tasks but the last.
+async fn collect_files(
+    staged: &StagedAssignment,
+    (position, attempt): (usize, AttemptKey),
+    is_last: bool,
+    reclaim_result: io::Result<()>,
+    record: &mut OutputRecord,
+) {
+    // The plan names the first task of a chain.
     let destination = staged.context.paths.outputs(attempt.job, attempt.task, attempt.attempt);
-    // This precedes the first `await`, so that it happens even if the save has timed out.
-    let reclaim_result = reclaim_outputs_directory(&destination);
     if !staged.shim_dir.join(COLLECTION_PLAN_FILE).exists() {
         return;
     }
@@ -110,15 +129,16 @@ async fn collect_files(staged: &StagedAssignment, attempt: AttemptKey, record: &
         let set_aside = |()| set_aside_files_beside_outputs(&plan, &output_names);
         let error =
             if output_names.is_empty() { None } else { reclaim_result.and_then(set_aside).err() };
-        Some((has_files_to_collect(&plan, &shim_dir), error, plan))
+        Some((is_last && has_files_to_collect(&plan, &shim_dir), error, plan))
     });
     let Ok(Some((needs_collector, set_aside_error, collection_plan))) = scan.await else { return };
     let undeclared_dir =
         Path::new(&collection_plan.destination).join(&collection_plan.undeclared_output_name);
-    let mut warnings = CollectionWarnings::new();
+    let mut warnings = warnings_of_earlier_task(&staged.shim_dir, position);
     if needs_collector {
         let result = run_collector(staged, &collection_plan, &undeclared_dir).await;
-        warnings = result.unwrap_or_else(|error| warnings_for_failure(&collection_plan, &error));
+        let failure = |error| warnings_for_failure(&collection_plan, &error);
+        warnings.extend(result.unwrap_or_else(failure));
     }
     warnings.extend(set_aside_error.map(|error| {
         let warning = format!("cannot collect the files next to an output: {error}");
@@ -145,13 +165,34 @@ async fn collect_files(staged: &StagedAssignment, attempt: AttemptKey, record: &
     }
 }
 
-/// Seals the outputs, stores their record, and queues them for copying.
-pub(super) fn store_record(
+/// Seals the outputs of attempts, stores their records, and queues them for copying. Flushes all of
+/// that together. A record that cannot be written is only logged: the copies do not need it.
+pub(super) fn store_records(
     paths: &Paths,
-    attempt: AttemptKey,
+    attempts: Vec<(OutputRecord, LockedOutputs)>,
+) -> io::Result<()> {
+    let (mut batch, mut directories) = (FlushBatch::default(), BTreeSet::new());
+    for (record, mut outputs) in attempts {
+        let AttemptKey { job, task, attempt } = outputs.key;
+        let directory = paths.outputs(job, task, attempt);
+        batch.add_tree(&directory);
+        if let Err(error) = store_record(paths, record, &mut outputs, &mut batch) {
+            tracing::warn!(%job, %error, "cannot write the record of a job's outputs");
+        }
+        let ancestors = directory.ancestors().skip(1).filter(|it| it.starts_with(paths.root()));
+        directories.extend(ancestors.map(Path::to_path_buf));
+    }
+    directories.iter().for_each(|directory| batch.add_path(directory));
+    batch.flush()
+}
+
+fn store_record(
+    paths: &Paths,
     mut record: OutputRecord,
     outputs: &mut LockedOutputs,
+    batch: &mut FlushBatch,
 ) -> io::Result<()> {
+    let attempt = outputs.key;
     let directory = attempt.directory(paths);
     if AttemptLogs::new(paths, attempt.job, attempt.task, attempt.attempt).is_interrupted() {
         let declared = record.outputs.iter_mut().map(|output| &mut output.collection_error);
@@ -168,7 +209,7 @@ pub(super) fn store_record(
         }
     }
     let needs_copies = record.needs_copies();
-    OutputRecord::update(&directory, |_| record)?;
+    record.store(&directory, batch)?;
     if needs_copies { attempt.enqueue(paths) } else { Ok(()) }
 }
 

@@ -1,6 +1,6 @@
 //! Retries copying an attempt's outputs to the coordinators, after the attempt has finished.
 
-use super::{StageContext, StagedAssignment};
+use super::StageContext;
 use crate::session::output::{CopyOutcome, copy_outputs};
 use crate::uncopied_outputs::{AttemptKey, read_queue};
 use std::sync::Arc;
@@ -8,8 +8,6 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 use yard_agent_base::logs::Retention;
 use yard_agent_base::output_record::OutputRecord;
-use yard_agent_base::shim_dir::RECORD_FILE;
-use yard_agent_shim::shim::record::RecordedState;
 use yard_agent_sys::wall_ms;
 use yard_runtime::backoff::Backoff;
 
@@ -22,22 +20,6 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The first delay between retries for one attempt.
 const FIRST_RETRY_DELAY_MS: u64 = 2_000;
 const RETRY_DELAY_MS_MAX: u64 = 300_000;
-
-impl AttemptKey {
-    /// The attempt to which the files of an assignment belong. In a chain, that is the last attempt
-    /// that has started, since a chain ends as soon as a task leaves files behind.
-    pub(super) fn for_assignment(staged: &StagedAssignment) -> Option<AttemptKey> {
-        let chain = &staged.shim_input.chain;
-        let started_count = if chain.len() > 1 {
-            let record = RecordedState::read(&staged.shim_dir.join(RECORD_FILE));
-            record.map_or(0, |record| record.started_or_starting_count)
-        } else {
-            1
-        };
-        let (task, attempt) = chain.tasks().take(started_count.max(1) as usize).last()?;
-        Some(AttemptKey { job: staged.shim_input.assignment.job, task, attempt })
-    }
-}
 
 /// Runs until its Tokio task is aborted.
 pub(super) async fn run(context: Arc<StageContext>) {
@@ -102,7 +84,7 @@ async fn retry_if_assignment_is_gone(context: &StageContext, key: AttemptKey) ->
     if context.paths.shim_dir(record.assignment).exists() {
         return false;
     }
-    if copy_outputs(&context.session, key, &record).await == CopyOutcome::Done {
+    if copy_outputs(&context.session, &[(key, record)]).await == [CopyOutcome::Done] {
         tracing::info!(job = %key.job, task = key.task, "copied a job's outputs");
     }
     true

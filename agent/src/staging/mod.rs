@@ -8,6 +8,7 @@
 //! To add a stage, add a file to this directory and an entry to [`STAGES`].
 
 mod batch;
+mod chain;
 mod checkpoint;
 mod checkpoint_files;
 mod checkpoint_selection;

@@ -1,4 +1,4 @@
-//! Waits until the outputs of an attempt have a copy on another host. The [`super::copy_queue`]
+//! Waits until the outputs of some attempts have a copy on another host. The [`super::copy_queue`]
 //! later makes the copies that are still missing.
 
 use super::Stage;
@@ -26,20 +26,26 @@ pub(super) fn needs_copies(launch: &LaunchSpec) -> bool {
 /// each new reason for waiting. Fails if an output cannot be read.
 pub(super) async fn wait_for_copies(
     staged: &StagedAssignment,
+    attempts: &[(usize, AttemptKey)],
     on_status: &(dyn Fn(String) + Send + Sync),
 ) -> Result<(), String> {
-    let Some(key) = AttemptKey::for_assignment(staged) else { return Ok(()) };
+    let mut unsafe_keys: Vec<AttemptKey> = attempts.iter().map(|(_, key)| *key).collect();
     let session = &staged.context.session;
     let mut backoff = Backoff::new(RETRY_DELAY_MS_MIN, RETRY_DELAY_MS_MAX);
     let (mut last_outcome, mut repeat_count) = (CopyOutcome::Done, 0);
     loop {
-        let stored_record = OutputRecord::read(&key.directory(&session.paths));
-        let record = stored_record.unwrap_or_else(|| new_record(staged));
-        if !record.needs_copies() {
-            return Ok(());
-        }
+        let with_record = |key: &AttemptKey| {
+            let stored_record = OutputRecord::read(&key.directory(&session.paths));
+            (*key, stored_record.unwrap_or_else(|| new_record(staged)))
+        };
+        let mut records: Vec<_> = unsafe_keys.iter().map(with_record).collect();
+        records.retain(|(_, record)| record.needs_copies());
         let started_at = Instant::now();
-        let outcome = copy_outputs(session, key, &record).await;
+        let outcomes = copy_outputs(session, &records).await;
+        let results = records.iter().zip(&outcomes);
+        let failures = results.filter(|(_, outcome)| **outcome > CopyOutcome::RetryLater);
+        unsafe_keys = failures.map(|((key, _), _)| *key).collect();
+        let outcome = outcomes.into_iter().max().unwrap_or(CopyOutcome::Done);
         repeat_count = if outcome == last_outcome { repeat_count + 1 } else { 1 };
         match &outcome {
             CopyOutcome::Done | CopyOutcome::RetryLater => return Ok(()),

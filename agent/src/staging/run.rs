@@ -4,11 +4,13 @@
 //! A stage *fetches* its data before the shim starts, *saves* what the ranks wrote after they have
 //! exited, and finally *releases* the data.
 
+use super::chain;
 use super::{
     Stage, StageContext, StageFuture, StagedAssignment, outputs, prefetch, stages_of,
     unpreserved_model,
 };
 use crate::driver::{StageRequest, StartFailure};
+use futures_util::future::join;
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
@@ -121,7 +123,11 @@ impl StageRunner {
                     // An error means that the driver has stopped.
                     let _ = context.driver.report_fetch_result(id, outcome).await;
                     if let Some(staged) = staged {
-                        cancel.run_until_cancelled(unpreserved_model::watch(&staged)).await;
+                        let watches = join(
+                            unpreserved_model::watch(&staged),
+                            chain::save_before_long_tasks(&staged),
+                        );
+                        cancel.run_until_cancelled(watches).await;
                     }
                 });
             }
@@ -264,8 +270,9 @@ async fn wait_for_copies(staged: &StagedAssignment) -> Result<(), String> {
             let _ = reason_rx.changed().await;
         }
     };
+    let attempts = chain::attempts_with_files(staged);
     let result = tokio::select! {
-        result = outputs::wait_for_copies(staged, &on_status) => result,
+        result = outputs::wait_for_copies(staged, &attempts, &on_status) => result,
         never = report_reasons => never,
     };
     if let Err(reason) = &result {

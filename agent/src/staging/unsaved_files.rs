@@ -1,7 +1,7 @@
 //! Keeps the files that a volume's client could not upload, as an output of the attempt. The
 //! client's cache has their only copy, and is deleted with the mount.
 
-use super::collect::{new_record, store_record};
+use super::collect::{new_record, store_records};
 use super::{StagedAssignment, mounts};
 use crate::uncopied_outputs::AttemptKey;
 use std::os::unix::fs::{PermissionsExt, lchown};
@@ -23,7 +23,7 @@ pub(super) async fn keep(staged: &StagedAssignment) -> Option<String> {
     record.outputs.push(DeclaredOutput { name: UNSAVED_OUTPUT.into(), ..Default::default() });
     let paths = staged.context.paths.clone();
     let dropped_groups = staged.shim_input.settings.dropped_groups.clone();
-    let mut outputs = staged.context.session.outputs.lock(attempt).await;
+    let outputs = staged.context.session.outputs.lock(attempt).await;
     let copy_and_record = move || -> io::Result<bool> {
         let files: Vec<_> =
             volume_dirs.iter().flat_map(|it| cached_files_pending_upload(it)).collect();
@@ -34,8 +34,7 @@ pub(super) async fn keep(staged: &StagedAssignment) -> Option<String> {
         let identity = identity.transpose().map_err(io::Error::other)?.flatten();
         let directory = paths.outputs(attempt.job, attempt.task, attempt.attempt);
         copy_files(&files, &directory, identity.map(|identity| (identity.uid, identity.gid)))?;
-        outputs.flush()?;
-        store_record(&paths, attempt, record, &mut outputs).map(|()| true)
+        store_records(&paths, vec![(record, outputs)]).map(|()| true)
     };
     match spawn_blocking(copy_and_record).await.ok()? {
         Ok(false) => None,

@@ -8,6 +8,7 @@ use crate::chains;
 use crate::gpus::count_assignments_fitting_in;
 use crate::placement_request::{FIRST_GROUP, PlacementRequest, PoolOption, PoolOptions};
 use crate::round::{JobDecisions, Round};
+use yard_common::capability;
 use yard_common::gpu::GpuQuantity;
 use yard_common::id::{JobId, NodeId, TaskRange};
 use yard_common::state::TaskState;
@@ -57,14 +58,17 @@ impl Round<'_> {
     /// reservation of another workspace, since a chain runs longer than one task's time limit.
     /// Chains are also avoided where they would only delay their tasks: on a node where the job has
     /// failed and not succeeded since, and in a pool with writable volumes, where each task must
-    /// save its outputs.
+    /// flush its writes.
     pub(crate) fn may_chain_on(&self, job: &Job, node_id: NodeId) -> bool {
         let Some((kind_index, _)) = self.ledger.kind_and_free_resources_key(node_id) else {
             return false;
         };
         let node_kind = &self.ledger.node_kinds[kind_index];
         let mut failures = job.failures_by_node.iter().flat_map(FailuresByNode::records);
-        node_kind.drain_at_ms.is_none()
+        // An agent of 0.26.0 would give all tasks the outputs of the first. It lacks named data.
+        let inventory = &self.view.nodes[node_id].inventory;
+        (!job.compiled.saves_results() || inventory.has_capability(capability::NAMED_DATA))
+            && node_kind.drain_at_ms.is_none()
             && node_kind.reservation_windows.iter().all(|window| window.workspace == job.workspace)
             && !self.ledger.is_held(node_id)
             && !failures

@@ -108,6 +108,9 @@ impl AgentAutomaton {
             Input::CheckpointProgress(id) => self.on_checkpoint_progress(id, &mut effects),
             Input::Saving(id) => self.on_saving(id, &mut effects),
             Input::WritesLost(id) => self.report_save(id, ReportKind::WritesLost, &mut effects),
+            Input::TasksSaved(id, count) => {
+                self.report_save(id, ReportKind::TasksSaved(count), &mut effects);
+            }
             Input::AwaitsCopy(id) => self.report_save(id, ReportKind::AwaitsCopy, &mut effects),
             Input::Progress(id, progress) => self.on_progress(id, progress, &mut effects),
             Input::Stall { id, position, report: stall } => {

@@ -65,6 +65,8 @@ pub enum Input {
     /// The assignment's data is saved, and its outputs have waited a while for a second copy. This
     /// follows [`Input::Saving`], and precedes [`ShimEvent::Reaped`].
     AwaitsCopy(AssignmentId),
+    /// See [`super::ReportKind::TasksSaved`].
+    TasksSaved(AssignmentId, u32),
     /// The assignment exceeds its disk limit, and must be killed.
     DiskLimitExceeded(AssignmentId),
     /// The ranks of an assignment have stalled or resumed.

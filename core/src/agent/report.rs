@@ -75,6 +75,9 @@ pub enum ReportKind {
     /// succeed, the leader drops the assignment from the desired set, which ends the wait.
     #[n(11)]
     AwaitsCopy,
+    /// The outputs of this many tasks of a running chain are saved, and have their second copy.
+    #[n(12)]
+    TasksSaved(#[n(0)] u32),
 }
 
 impl Report {
@@ -109,7 +112,9 @@ impl Report {
             | ReportKind::Active => feature::replay::INITIAL,
             ReportKind::Checkpoint(_) | ReportKind::CheckpointProgress => feature::replay::RECOVERY,
             ReportKind::Progress(_) => feature::replay::SEARCH,
-            ReportKind::WritesLost | ReportKind::AwaitsCopy => feature::VERIFIED_RESULTS,
+            ReportKind::WritesLost | ReportKind::AwaitsCopy | ReportKind::TasksSaved(_) => {
+                feature::VERIFIED_RESULTS
+            }
         }
     }
 
@@ -126,6 +131,7 @@ impl Report {
             | ReportKind::Progress(_)
             | ReportKind::WritesLost
             | ReportKind::AwaitsCopy
+            | ReportKind::TasksSaved(_)
             | ReportKind::CheckpointProgress => 1,
             ReportKind::Started(chain) | ReportKind::Recalled(chain) => chain.0.len(),
             ReportKind::Exited(exits) => exits.len(),

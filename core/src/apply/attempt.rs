@@ -104,11 +104,11 @@ impl State {
                 self.bump_gang_generations(context, id);
             }
             self.begin_stop(context, id, cause);
-            if !self.allocations[id].holds_resources() {
-                self.end_allocation_if_over(context, id);
-            }
         } else if cause != ExitCause::Requeued {
             self.recall_tasks(context, id, RecallScope::BehindCurrent);
+        }
+        if !self.allocations[id].holds_resources() {
+            self.end_allocation_if_over(context, id);
         }
     }
 
@@ -249,10 +249,17 @@ impl State {
         let allocation = self.allocations.get(allocation_id);
         let runtime_ms =
             allocation.map_or(0, |allocation| allocation.current_task_runtime_ms(context.now_ms));
-        // Another attempt would repeat all the work, and write the same output.
-        let has_failed_copy = allocation.is_some_and(|it| it.copy_failure_marker.is_some());
-        if cause == ExitCause::WritesLost && has_failed_copy {
-            return RetryVerdict::Finish(TaskOutcome::Failed);
+        if let Some(allocation) = allocation.filter(|_| cause == ExitCause::WritesLost) {
+            // Any task of the chain may be at fault. A task that has used a retry runs alone.
+            if allocation.unsaved_exits.is_some() && allocation.started_task_count > 1 {
+                let mut counts = status.retry_counts;
+                counts.infra = counts.infra.saturating_add(1);
+                return RetryVerdict::Retry { delay_ms: 0, counts };
+            }
+            // Another attempt would repeat all the work, and write the same output.
+            if allocation.copy_failure_marker.is_some() {
+                return RetryVerdict::Finish(TaskOutcome::Failed);
+            }
         }
         let compiled = &self.jobs[task.job].compiled;
         let mut counts = reset_infra_after_long_run(
@@ -333,6 +340,7 @@ impl State {
     /// Ends an allocation whose ranks have all exited or been lost. Ends the attempts that started,
     /// and returns the other tasks to the queue.
     pub(super) fn end_allocation(&mut self, context: &mut Context, id: AllocationId) {
+        self.end_saved_tasks(context, id, /* saved_count */ u32::MAX);
         let allocation = &mut self.allocations[id];
         if allocation.ends_tasks_one_by_one() && !allocation.remaining_chain().is_empty() {
             // Discard the recorded exit: it belongs to the previous task of the chain.
@@ -588,7 +596,9 @@ impl State {
             for assignment in assignments.iter_mut() {
                 assignment.exit_cause = assignment.exit_cause.filter(|exit| !exit.is_success());
             }
+            self.allocations[id].fail_unsaved_exits(ExitCause::NodeLost);
         }
+        let assignments = &mut self.allocations[id].assignments;
         for assignment in assignments.iter_mut().filter(|assignment| assignment.node == node) {
             if assignment.state.may_become(new_state) {
                 assignment.state = new_state;

@@ -33,8 +33,11 @@ impl State {
             return;
         }
         let is_saved = |it: &Assignment| it.awaits_copy() || it.state == AssignmentState::Reaped;
-        let needs_copies =
-            allocation.ends_when_reaped && allocation.final_cause(self.feature_level).is_success();
+        let needs_copies = if allocation.unsaved_exits.is_some() {
+            allocation.has_unsaved_success()
+        } else {
+            allocation.ends_when_reaped && allocation.final_cause(self.feature_level).is_success()
+        };
         if !needs_copies {
             for index in 0..assignments.len() {
                 let assignment = &mut self.allocations[id].assignments[index];

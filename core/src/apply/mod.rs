@@ -51,6 +51,7 @@ mod submit;
 mod surviving_checkpoint;
 mod task;
 mod timer;
+mod unsaved_exits;
 mod user_quota;
 mod validation;
 mod volume_capabilities;

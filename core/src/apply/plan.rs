@@ -138,12 +138,10 @@ impl State {
         // results, it confirms that they are saved.
         let ends_when_reaped = job.compiled.isolation.class == IsolationClass::Strict
             || saves_results_override.unwrap_or_else(|| job.compiled.saves_results());
+        let marker = job.compiled.chained_outputs_marker;
+        let chain_len = validated_placement.chain.len();
         let first_rank_decides = job.compiled.success_rule == SuccessRule::FirstRank;
-        for assignment in &validated_placement.assignments {
-            let node = &mut self.nodes[assignment.node];
-            node.acquire(&assignment.amounts, &assignment.gpus);
-            node.allocations.insert(id, ());
-        }
+        self.acquire_nodes(id, &validated_placement.assignments);
         self.charge_resources(&quota_subjects, &validated_placement.quota_usage);
         // If a preemption has freed resources for this task, stop keeping them for it.
         self.consume_preemption_hold(placement);
@@ -160,8 +158,8 @@ impl State {
             task_shape_id,
             // Initially, the whole chain may start: no task has been *recalled*, that is, taken
             // back from its node before its start.
-            unrecalled_chain_len: validated_placement.chain.len(),
-            startable_task_count: validated_placement.chain.len(),
+            unrecalled_chain_len: chain_len,
+            startable_task_count: chain_len,
             chain: validated_placement.chain,
             started_task_count: 0,
             ended_task_count: 0,
@@ -192,6 +190,7 @@ impl State {
             frozen_by_ms: None,
             copy_wait: None,
             copy_failure_marker: None,
+            unsaved_exits: marker.filter(|_| chain_len > 1).map(|_| Vec::new()),
         });
         self.init_spares(context, id, &validated_placement.spares);
         self.schedule_stop_for_reservations(id);
@@ -199,6 +198,14 @@ impl State {
         self.start_chain_task_timer(context.now_ms, id);
         self.bump_gang_generations(context, id);
         Ok(id)
+    }
+
+    fn acquire_nodes(&mut self, id: AllocationId, assignments: &[Assignment]) {
+        for assignment in assignments {
+            let node = &mut self.nodes[assignment.node];
+            node.acquire(&assignment.amounts, &assignment.gpus);
+            node.allocations.insert(id, ());
+        }
     }
 
     /// Moves a chain of tasks to `Preparing` in an allocation, with their new attempt numbers.

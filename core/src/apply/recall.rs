@@ -213,10 +213,11 @@ impl State {
     /// Starts timing the task that has just reached the front of an array's chain.
     pub(super) fn start_chain_task_timer(&mut self, now_ms: u64, id: AllocationId) {
         let allocation = &self.allocations[id];
-        let is_array = self.jobs[allocation.job].compiled.array.is_some();
+        let compiled = &self.jobs[allocation.job].compiled;
+        let is_array = compiled.array.is_some();
         if self.feature_level < feature::replay::NODE_FAULTS
             || !is_array
-            || !allocation.ends_tasks_one_by_one()
+            || !allocation.ends_tasks_one_by_one() && compiled.chained_outputs_marker.is_none()
         {
             return;
         }

@@ -15,6 +15,7 @@ use crate::command::{NodeReportBatch, Object, Rejection, Reply};
 use crate::detail;
 use crate::feature;
 use crate::mutant;
+use crate::state::UnsavedExit;
 use crate::state::{State, TaskPhase, Timer};
 use yard_common::ExitCause;
 use yard_common::cause::Fault;
@@ -97,10 +98,12 @@ impl State {
             ReportKind::WritesLost => {
                 let allocation = &mut self.allocations[id];
                 allocation.has_lost_writes = Some(true);
+                allocation.fail_unsaved_exits(ExitCause::WritesLost);
                 // A node that awaits a copy has saved everything else.
                 let marker = allocation.assignments[assignment_index].copy_wait_marker;
                 allocation.copy_failure_marker = allocation.copy_failure_marker.or(marker);
             }
+            ReportKind::TasksSaved(count) => self.end_saved_tasks(context, id, *count),
             ReportKind::AwaitsCopy => self.on_awaits_copy(context, id, assignment_index),
         }
     }
@@ -258,6 +261,7 @@ impl State {
         if self.allocations[id].chain.0.first() != Some(&exit.link) {
             return;
         }
+        self.record_chain_task_durations(context.now_ms, id, /* task_count */ 1);
         let old_stalled_since_ms = self.allocations[id].stalled_since_ms();
         // Whether this exit ends the attempt, rather than following a stop that had another cause.
         let is_first_cause_of_end = if is_failure_of_reporting_node(exit.cause) {
@@ -319,7 +323,12 @@ impl State {
         let is_stopping = allocation.stop_cause.is_some();
         let cause =
             if is_stopping { allocation.final_cause(self.feature_level) } else { exit.cause };
-        if allocation.cancelled_tasks.is_empty() {
+        if let Some(unsaved_exits) = &mut allocation.unsaved_exits {
+            unsaved_exits.push(UnsavedExit { link: exit.link, cause });
+            let is_preparing = |phase| phase == TaskPhase::Preparing(id);
+            let running = TaskPhase::Running(id);
+            self.move_tasks(context, job, exit.link.tasks, is_preparing, running, None);
+        } else if allocation.cancelled_tasks.is_empty() {
             self.end_chain_attempts(context, id, job, exit.link.tasks, exit, cause);
         } else {
             for (subrange, cause) in
@@ -354,15 +363,19 @@ impl State {
         self.end_attempts_and_decide_retries(context, job, tasks, exit.link.attempt, cause, id);
     }
 
-    /// Ends the allocation of a chain that has no task left, and returns whether it did. Otherwise
-    /// passes a pending stop on to the next task.
+    /// Ends a chain that has no task left, and returns whether it did. Otherwise passes a pending
+    /// stop on to the next task.
     fn advance_or_end_chain(&mut self, context: &mut Context, id: AllocationId) -> bool {
         let allocation = &self.allocations[id];
         if allocation.ended_task_count == allocation.unrecalled_chain_len {
             // A chain has only one assignment.
             let assignment_index = 0;
             self.transition_assignment(id, assignment_index, AssignmentState::Exited);
-            self.end_allocation(context, id);
+            if self.allocations[id].unsaved_exits.is_some() {
+                self.end_allocation_if_over(context, id);
+            } else {
+                self.end_allocation(context, id);
+            }
             return true;
         }
         if let Some(cause) = allocation.stop_cause {

@@ -528,6 +528,7 @@ fn required_level_of_job(compiled: &CompiledJob) -> FeatureLevel {
         || compiled.shared_storage_marker.is_some()
         || compiled.pinned_data.is_some()
         || compiled.retention.is_some()
+        || compiled.chained_outputs_marker.is_some()
     {
         return feature::VERIFIED_RESULTS;
     }
@@ -544,6 +545,7 @@ impl CompiledJob {
             self.failed_items_max = None;
             self.shared_storage_marker = None;
             self.retention = None;
+            self.chained_outputs_marker = None;
         }
         self
     }

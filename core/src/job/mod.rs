@@ -151,6 +151,10 @@ pub struct CompiledJob {
     /// the feature level `VERIFIED_RESULTS`.
     #[n(35)]
     pub retention: Option<Box<Retention>>,
+    /// `Some(true)` for an array whose only results are outputs that the cluster stores, so that a
+    /// node can save those of a whole chain together. Never `Some(false)`.
+    #[n(36)]
+    pub chained_outputs_marker: Option<bool>,
 }
 
 /// A finished array of which a new job repeats some tasks, and inherits the others.
@@ -389,7 +393,7 @@ impl CompiledJob {
         let has_metric_sources = required_capabilities.any(|name| **name == *capability::METRICS);
         self.shape.is_single_node()
             && self.isolation.class != IsolationClass::Strict
-            && !self.saves_results()
+            && (!self.saves_results() || self.chained_outputs_marker.is_some())
             && self.checkpoint.is_none()
             && !self.has_image()
             && !self.is_search_or_batch()

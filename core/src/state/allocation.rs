@@ -143,6 +143,21 @@ pub struct Allocation {
     /// `Some(true)` once a node has found that an output can never be copied. Never `Some(false)`.
     #[n(34)]
     pub copy_failure_marker: Option<bool>,
+    /// Present for a chain that saves outputs: the last of the tasks that count as ended, in their
+    /// order. Their attempts end only once the node has saved their outputs.
+    #[n(35)]
+    pub unsaved_exits: Option<Vec<UnsavedExit>>,
+}
+
+/// The exit of successive tasks of a chain, whose outputs are not saved yet.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct UnsavedExit {
+    /// The tasks, with their attempt number.
+    #[n(0)]
+    pub link: ChainLink,
+    /// The cause with which their attempts end if the outputs are saved.
+    #[n(1)]
+    pub cause: ExitCause,
 }
 
 /// The resources that an attempt has released while it waits for copies, for its usage record.
@@ -312,11 +327,11 @@ impl Allocation {
         self.stop_times()?.checkpoint_wait
     }
 
-    /// Whether each task of the chain ends as soon as the node reports its exit. Otherwise the exit
-    /// of each assignment is stored until the whole allocation is over.
+    /// Whether the chain advances as soon as the node reports a task's exit. Otherwise the exit of
+    /// each assignment is stored until the whole allocation is over.
     #[must_use]
     pub fn ends_tasks_one_by_one(&self) -> bool {
-        self.assignments.len() == 1 && !self.ends_when_reaped
+        self.assignments.len() == 1 && (!self.ends_when_reaped || self.unsaved_exits.is_some())
     }
 
     /// The index in `assignments` of a group's assignment on a node.

@@ -34,7 +34,7 @@ mod timer;
 mod usage;
 
 pub use access::{Principal, Revocation, Secret, SecretName, Token};
-pub use allocation::{Allocation, Assignment, CopyWait};
+pub use allocation::{Allocation, Assignment, CopyWait, UnsavedExit};
 pub use by_owner::OwnerIndex;
 pub use check::{Rule, Violation};
 pub use checkpoint::{Checkpoint, CheckpointWait, StopTimes};

@@ -9,6 +9,7 @@ mod authorization;
 mod auto_resume;
 mod billing;
 mod chain_loss;
+mod chained_outputs;
 mod checkpoints;
 mod config;
 mod copy_wait;

@@ -178,6 +178,13 @@ impl Scenario {
         {
             compiled = checkpoints::with_managed_checkpoints(compiled);
         }
+        if self.cluster.state.feature_level >= feature::VERIFIED_RESULTS
+            && compiled.array.is_some()
+            && dependency_seed > 160
+        {
+            compiled.chained_outputs_marker = Some(true);
+            compiled.require_capability(capability::SAVE);
+        }
         let dependency = self.pick_job(dependency_seed);
         let dependency_task_range =
             self.cluster.state.jobs.get(dependency).map(|job| job.tasks.range());
@@ -313,6 +320,8 @@ impl Scenario {
                     .chain
                     .slice(first_position, allocation_record.unrecalled_chain_len),
             ),
+            12 if detail_seed.is_multiple_of(5) => ReportKind::WritesLost,
+            12 if detail_seed.is_multiple_of(2) => ReportKind::TasksSaved(len),
             13 if detail_seed.is_multiple_of(2) => ReportKind::AwaitsCopy,
             12 | 13 => ReportKind::Reaped,
             14 => ReportKind::Stalled { inactive_for_ms: ordinary_or_extreme(detail_seed) },

@@ -5,8 +5,8 @@
 use crate::support::*;
 use proptest::collection::vec;
 use proptest::prelude::*;
-use yard_common::ExitCause;
 use yard_common::id::*;
+use yard_common::{ExitCause, capability};
 use yard_core::command::*;
 use yard_core::job::CompiledJob;
 use yard_core::state::{TaskPhase, TaskStatus};
@@ -71,6 +71,7 @@ impl Side {
     fn empty() -> Side {
         let mut cluster = TestCluster::new();
         let node = cluster.join_node("n", 16, NO_GPUS);
+        cluster.set_only_capability(node, capability::SAVE);
         Side { cluster, node, array: None, separate_jobs: Vec::new() }
     }
 
@@ -157,10 +158,15 @@ proptest! {
     fn an_array_behaves_like_separate_jobs(
         operations in vec(any_operation(), 1..40),
         user_retries in 0..3u16,
+        has_outputs: bool,
     ) {
         let mut compiled = array_of(TASK_COUNT);
         compiled.retry.user = user_retries;
         compiled.retry.infra = 2;
+        if has_outputs {
+            compiled.chained_outputs_marker = Some(true);
+            compiled.require_capability(capability::SAVE);
+        }
         let mut array_side = Side::with_array(&compiled);
         let mut separate_side = Side::with_separate_jobs(&compiled);
         for operation in operations {

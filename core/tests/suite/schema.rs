@@ -122,6 +122,7 @@ fn add_records_of_other_suites(cluster: &mut TestCluster, level: FeatureLevel) {
         crate::named_data::add_sample_records(cluster);
         crate::kept_jobs::add_sample_records(cluster);
         crate::copy_wait::add_sample_records(cluster);
+        crate::chained_outputs::add_sample_records(cluster);
         // The placements' plans have replaced the holds, so restore them.
         cluster.apply_ok(Actor::Leader, Command::Plan(Plan { holds, ..Plan::default() }));
     }

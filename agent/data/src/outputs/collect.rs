@@ -25,6 +25,7 @@ use std::process::ExitCode;
 use std::{fs, io};
 use yard_agent_base::output_size::has_no_files;
 use yard_agent_base::tree::{TreeEntry, WalkRoot};
+use yard_agent_sys::FsIdentityGuard;
 use yard_agent_sys::{UnixIdentity, become_user};
 
 /// Warnings for the user, by output name.
@@ -47,8 +48,12 @@ pub fn has_files_to_collect(plan: &CollectionPlan, shim_dir: &Path) -> bool {
 /// Runs `yard collect-outputs`.
 #[must_use]
 pub fn main(shim_dir: &Path, destination: String) -> ExitCode {
-    let result = Collector::open_and_drop_privileges(shim_dir, destination)
-        .and_then(|collector| Ok(serde_json::to_writer(io::stdout(), &collector.collect())?));
+    let result = Collector::open(shim_dir, destination).and_then(|collector| {
+        if let Some((uid, gid, groups)) = collector.plan.identity.clone() {
+            become_user(&UnixIdentity { uid, gid, groups })?;
+        }
+        Ok(serde_json::to_writer(io::stdout(), &collector.collect())?)
+    });
     match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
@@ -56,6 +61,48 @@ pub fn main(shim_dir: &Path, destination: String) -> ExitCode {
             ExitCode::FAILURE
         }
     }
+}
+
+/// Moves the outputs that the task at `position` of a chain has written below the working
+/// directory, so that the next task can run there. No process of the job may be running. The files
+/// are accessed as the job's user, from this process.
+///
+/// # Errors
+/// If an output is in a directory of the user, which may hang, or the plan cannot be read.
+pub fn collect_between_tasks(shim_dir: &Path, destination: &Path, position: u32) -> io::Result<()> {
+    let collector = Collector::open(shim_dir, destination.to_string_lossy().into())?;
+    let sources = collector.plan.outputs.iter().map(|output| match &output.source {
+        OutputSource::BaseDirectory(source) => Ok((source, Path::new(&output.declared_path))),
+        OutputSource::UserDirectory | OutputSource::Volume => Err(io::ErrorKind::Unsupported),
+    });
+    let sources: Vec<_> = sources.collect::<Result<_, _>>()?;
+    let working_directory = open(".", OFlag::O_PATH | OFlag::O_CLOEXEC, Mode::empty())?;
+    let owner = collector.plan.identity.as_ref().map(|(uid, gid, _)| (*uid, *gid));
+    let identity_guard = owner.and_then(FsIdentityGuard::switch_to);
+    let warnings = collector.collect_declared_outputs();
+    for (source, declared_path) in sources {
+        if collector.change_directory(source.base).is_ok() {
+            let emptied = Path::new(&source.path).ancestors().take(declared_path.iter().count());
+            emptied.for_each(|directory| drop(fs::remove_dir(directory)));
+        }
+    }
+    drop(identity_guard);
+    fchdir(&working_directory)?;
+    if warnings.is_empty() {
+        return Ok(());
+    }
+    fs::write(warnings_path(shim_dir, position as usize), serde_json::to_vec(&warnings)?)
+}
+
+/// The warnings of [`collect_between_tasks`].
+#[must_use]
+pub fn warnings_of_earlier_task(shim_dir: &Path, position: usize) -> CollectionWarnings {
+    let bytes = fs::read(warnings_path(shim_dir, position)).unwrap_or_default();
+    serde_json::from_slice(&bytes).unwrap_or_default()
+}
+
+fn warnings_path(shim_dir: &Path, position: usize) -> PathBuf {
+    shim_dir.join(format!("{}-{position}", super::COLLECTION_PLAN_FILE))
 }
 
 /// Collects the outputs of one assignment.
@@ -84,9 +131,8 @@ enum OutputLocation {
 }
 
 impl Collector {
-    /// Opens the directories that the collection plan names, and then switches this process to the
-    /// job's user.
-    fn open_and_drop_privileges(shim_dir: &Path, destination: String) -> io::Result<Collector> {
+    /// Opens the directories that the collection plan names.
+    fn open(shim_dir: &Path, destination: String) -> io::Result<Collector> {
         let mut plan = CollectionPlan::read(shim_dir)
             .ok_or_else(|| io::Error::other("cannot read the output collection plan"))?;
         plan.destination = destination;
@@ -95,13 +141,19 @@ impl Collector {
         let open_base = |base| Some((base, plan.open_base(shim_dir, base).ok()?));
         let bases = bases.filter_map(open_base).collect();
         let baseline = Baseline::open(shim_dir)?;
-        if let Some((uid, gid, groups)) = plan.identity.clone() {
-            become_user(&UnixIdentity { uid, gid, groups })?;
-        }
         Ok(Collector { plan, baseline, bases })
     }
 
     fn collect(&self) -> CollectionWarnings {
+        let mut warnings = self.collect_declared_outputs();
+        if let Err(cause) = self.collect_undeclared_files() {
+            let warning = format!("cannot collect some files: {cause}");
+            warnings.insert(self.plan.undeclared_output_name.clone(), warning);
+        }
+        warnings
+    }
+
+    fn collect_declared_outputs(&self) -> CollectionWarnings {
         let mut warnings = CollectionWarnings::new();
         let mut resolved_paths = Vec::new();
         for output in &self.plan.outputs {
@@ -129,10 +181,6 @@ impl Collector {
             .outputs
             .iter()
             .for_each(|output| self.remove_output_symlink(output, &resolved_paths));
-        if let Err(cause) = self.collect_undeclared_files() {
-            let warning = format!("cannot collect some files: {cause}");
-            warnings.insert(self.plan.undeclared_output_name.clone(), warning);
-        }
         warnings
     }
 

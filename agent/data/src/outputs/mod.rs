@@ -7,7 +7,7 @@
 //! when the outputs expire and which coordinators have copies.
 //!
 //! **Invariant:** in a working directory, a process that runs as root reads nothing but names,
-//! sizes and hashes, and follows no link. Files are moved and copied by a process of the job's
+//! sizes and hashes, and follows no link. Files are moved and copied with the identity of the job's
 //! user.
 
 use yard_core::launch::{LaunchSpec, OutputDestination, OutputSpec};
@@ -21,7 +21,10 @@ mod transfer;
 mod undeclared;
 
 pub use beside_outputs::{reclaim_outputs_directory, set_aside_files_beside_outputs};
-pub use collect::{CollectionWarnings, has_files_to_collect, main as collect_main};
+pub use collect::{
+    CollectionWarnings, collect_between_tasks, has_files_to_collect, main as collect_main,
+    warnings_of_earlier_task,
+};
 pub use flush::main as flush_main;
 pub use new_files::CACHE_DIRECTORIES;
 pub use plan::{

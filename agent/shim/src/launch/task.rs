@@ -138,7 +138,7 @@ impl Sandbox {
 
     /// Creates the log directory of a task, and records its log export there. Also records the
     /// directories in which the task saves its results.
-    fn create_task_files(
+    pub(crate) fn create_task_files(
         &self,
         task: TaskIndex,
         attempt: AttemptNumber,

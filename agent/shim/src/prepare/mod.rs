@@ -42,6 +42,7 @@ mod wrappers;
 
 pub(crate) use image::build_job_step_root_fs_request;
 pub use namespaces::can_create_job_mount_namespace;
+pub(crate) use outputs::{create_outputs_of_later_task, move_outputs_of_previous_task};
 pub(crate) use path_outputs::discard_needless_collection_plan;
 
 use crate::launch::{Process, Sandbox, ShimInput};

@@ -9,8 +9,10 @@ use std::path::Path;
 use yard_agent_base::prepare_error::{EXIT_JOB_ERROR, PrepareError};
 use yard_agent_base::task_files::create_directories;
 use yard_agent_base::tree::WalkRoot;
+use yard_agent_data::outputs::{cluster_stored_outputs, collect_between_tasks};
 use yard_common::cause::PrepareStep;
 use yard_common::format_duration;
+use yard_common::id::{AttemptNumber, TaskIndex};
 use yard_core::launch::OutputDestination;
 
 const MKDIR_TIMEOUT_MS: u64 = 60_000;
@@ -66,28 +68,12 @@ impl Step for CreateOutputDirectories {
         "outputs"
     }
 
-    /// Creates the directories of the outputs that the cluster keeps. Another assignment of the
-    /// attempt may have given their parent to the user, so owners are changed by descriptor.
     fn prepare(&self, sandbox: &mut Sandbox) -> Result<(), PrepareError> {
+        let (task, attempt) = sandbox.first_task()?;
+        create_stored_directories(sandbox, task, attempt)?;
         for output in sandbox.launch.outputs.clone() {
-            let path = sandbox.output_directory(&output)?;
-            if output.destination == OutputDestination::Cluster {
-                path.parent().map_or(Ok(()), |parent| create_directories(parent, 0o711))?;
-                create_directories(&path, 0o700)?;
-                if sandbox.account.identity.is_some() {
-                    let (uid, gid) = sandbox.owner_ids();
-                    let directory =
-                        WalkRoot::open(&path).and_then(|it| it.entry().open_directory());
-                    let result = directory.map_err(Into::into);
-                    let result = result.and_then(|it| fchown(it, Some(uid), Some(gid)));
-                    result.map_err(|source| PrepareError::FileAccess {
-                        path: path.clone(),
-                        source,
-                    })?;
-                }
-            }
             if output.workdir_path.is_none() {
-                set_output_variables(sandbox, &output.id, &path);
+                set_output_variables(sandbox, &output.id, &sandbox.output_directory(&output)?);
             }
         }
         Ok(())
@@ -134,6 +120,59 @@ impl Step for CreateOutputDirectories {
             prints_own_error: true,
         }))
     }
+}
+
+/// Lets the task at `position` of a chain find the sandbox without the outputs of the previous one.
+/// Returns whether that has worked.
+pub(crate) fn move_outputs_of_previous_task(sandbox: &Sandbox, position: u32) -> bool {
+    let previous = sandbox.shim_input.chain.tasks().nth(position as usize - 1);
+    sandbox.launch.outputs.iter().all(|output| output.workdir_path.is_none())
+        || previous.is_some_and(|(task, attempt)| {
+            let destination = sandbox.stored_outputs_directory(task, attempt);
+            collect_between_tasks(&sandbox.shim_dir, &destination, position - 1).is_ok()
+        })
+}
+
+/// Gives a later task of a chain its own directories for the outputs that the cluster keeps.
+pub(crate) fn create_outputs_of_later_task(
+    sandbox: &mut Sandbox,
+    task: TaskIndex,
+    attempt: AttemptNumber,
+) -> Result<(), PrepareError> {
+    let outputs: Vec<_> = cluster_stored_outputs(&sandbox.launch).cloned().collect();
+    if outputs.is_empty() {
+        return Ok(());
+    }
+    sandbox.create_task_files(task, attempt)?;
+    create_stored_directories(sandbox, task, attempt)?;
+    let parent = sandbox.stored_outputs_directory(task, attempt);
+    for output in outputs.iter().filter(|output| output.workdir_path.is_none()) {
+        set_output_variables(sandbox, &output.id, &parent.join(&*output.id));
+    }
+    sandbox.account.chown(&parent)
+}
+
+/// Creates the directories of the outputs that the cluster keeps. Another assignment of the attempt
+/// may have given their parent to the user, so owners are changed by descriptor.
+fn create_stored_directories(
+    sandbox: &Sandbox,
+    task: TaskIndex,
+    attempt: AttemptNumber,
+) -> Result<(), PrepareError> {
+    let parent = sandbox.stored_outputs_directory(task, attempt);
+    for output in cluster_stored_outputs(&sandbox.launch) {
+        let path = parent.join(&*output.id);
+        create_directories(&parent, 0o711)?;
+        create_directories(&path, 0o700)?;
+        if sandbox.account.identity.is_some() {
+            let (uid, gid) = sandbox.owner_ids();
+            let directory = WalkRoot::open(&path).and_then(|it| it.entry().open_directory());
+            let result = directory.map_err(Into::into);
+            let result = result.and_then(|it| fchown(it, Some(uid), Some(gid)));
+            result.map_err(|source| PrepareError::FileAccess { path, source })?;
+        }
+    }
+    Ok(())
 }
 
 /// Sets the variables by which the job finds an output.

@@ -21,6 +21,7 @@ use super::run::Shim;
 use super::signals::{CheckpointSignal, GracefulStop};
 use crate::launch::{CheckpointRequester, Process, Sandbox, ShimDuty, TaskLaunch};
 use crate::limits::{FAILURE_SAMPLING_MS_MAX, SHIM_STARTS_AHEAD_MAX, SIBLING_RANK_GRACE_MS};
+use crate::prepare::{create_outputs_of_later_task, move_outputs_of_previous_task};
 use nix::libc;
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -235,8 +236,12 @@ impl Shim {
         requester.iter().for_each(CheckpointRequester::remove_all_files);
         // A task that waits for the lease has passed this check already.
         let create_inotify = || create_inotify(self.sandbox.as_ref()?);
+        let is_reusable = |(sandbox, snapshot): (&Sandbox, &mut SandboxSnapshot)| {
+            move_outputs_of_previous_task(sandbox, position)
+                && snapshot.is_unchanged(create_inotify)
+        };
         if self.is_waiting_for_lease
-            || self.sandbox_snapshot.as_mut().is_some_and(|it| it.is_unchanged(create_inotify))
+            || self.sandbox.as_ref().zip(self.sandbox_snapshot.as_mut()).is_some_and(is_reusable)
         {
             return Ok(true);
         }
@@ -263,12 +268,16 @@ impl Shim {
         if self.journal.recorded_state.started_or_starting_count <= position {
             self.journal.write(&Entry::Starting(position))?;
         }
-        let Some(sandbox) = &self.sandbox else { return Ok(true) };
+        let ready_result = pmix_ready_result.and_then(|_| self.check_record_is_written());
+        let Some(sandbox) = &mut self.sandbox else { return Ok(true) };
         let Some((task, attempt)) = sandbox.shim_input.chain.tasks().nth(position as usize) else {
             return Ok(true);
         };
-        let launch_result = pmix_ready_result
-            .and_then(|_| self.check_record_is_written())
+        let launch_result = ready_result
+            .and_then(|()| match position {
+                0 => Ok(()),
+                _ => create_outputs_of_later_task(sandbox, task, attempt),
+            })
             .and_then(|()| sandbox.prepare_task_launch(task, attempt))
             .and_then(|task_launch| {
                 RankServer::install(task_launch, &mut self.rank_server, sandbox)

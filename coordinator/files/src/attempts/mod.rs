@@ -502,6 +502,7 @@ impl HistoryTables {
                 | ReportKind::Progress(_)
                 | ReportKind::CheckpointProgress
                 | ReportKind::AwaitsCopy
+                | ReportKind::TasksSaved(_)
                 | ReportKind::Active => continue,
             };
             for exit in exits.iter().filter(|exit| !exit.cause.is_success()) {

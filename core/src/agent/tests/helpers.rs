@@ -77,6 +77,7 @@ pub(super) fn take_reports(world: &mut World) -> Vec<String> {
             ReportKind::Recalled(tasks) => lines.push(format!("{id}: recalled {tasks}")),
             ReportKind::Reaped => lines.push(format!("{id}: reaped")),
             ReportKind::WritesLost => lines.push(format!("{id}: writes lost")),
+            ReportKind::TasksSaved(count) => lines.push(format!("{id}: saved {count}")),
             ReportKind::AwaitsCopy => lines.push(format!("{id}: awaits copy")),
             ReportKind::Stalled { inactive_for_ms } => {
                 lines.push(format!("{id}: stalled for {inactive_for_ms} ms"))

@@ -234,6 +234,7 @@ impl World {
             | ReportKind::Active
             | ReportKind::WritesLost
             | ReportKind::AwaitsCopy
+            | ReportKind::TasksSaved(_)
             | ReportKind::Checkpoint(_)
             | ReportKind::Progress(_)
             | ReportKind::CheckpointProgress => {

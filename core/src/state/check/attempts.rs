@@ -16,8 +16,11 @@ pub(super) fn check(state: &State, checker: &mut Checker) {
     for (id, allocation) in state.allocations.iter() {
         check_chain(id, allocation, checker);
         check_gang(state, id, allocation, checker);
-        for (offset, (index, attempt)) in (0u32..).zip(allocation.remaining_chain().tasks()) {
-            let position = allocation.ended_task_count + offset;
+        let unsaved_exits = allocation.unsaved_exits.iter().flatten();
+        let unsaved_count = unsaved_exits.map(|exit| exit.link.tasks.len).sum();
+        let first_position = allocation.ended_task_count.saturating_sub(unsaved_count);
+        let unfinished = allocation.chain.slice(first_position, allocation.unrecalled_chain_len);
+        for (position, (index, attempt)) in (first_position..).zip(unfinished.tasks()) {
             let other_attempt =
                 active_attempts.insert((allocation.job, index), (id, attempt, position));
             checker.require(Rule::Attempt, other_attempt.is_none(), || {
@@ -104,9 +107,10 @@ fn check_task_phase(
 }
 
 /// An allocation's task counts satisfy `ended <= started <= length` and `startable <= length`, and
-/// at least one task has not ended. The length of the chain excludes *recalled* tasks, which
-/// returned to the queue without starting. No task occurs twice in the chain. Only a single-node
-/// allocation has several tasks. An allocation has a stop cause exactly if it is stopping.
+/// at least one task has not ended, unless outputs are being saved. The length of the chain
+/// excludes *recalled* tasks, which returned to the queue without starting. No task occurs twice in
+/// the chain. Only a single-node allocation has several tasks. An allocation has a stop cause
+/// exactly if it is stopping.
 fn check_chain(id: AllocationId, allocation: &Allocation, checker: &mut Checker) {
     let Allocation {
         chain,
@@ -118,7 +122,8 @@ fn check_chain(id: AllocationId, allocation: &Allocation, checker: &mut Checker)
         stop_cause,
         ..
     } = allocation;
-    let are_counts_ascending = ended_count < unrecalled_chain_len
+    let has_task = ended_count < unrecalled_chain_len || allocation.unsaved_exits.is_some();
+    let are_counts_ascending = has_task
         && ended_count <= started_count
         && started_count <= unrecalled_chain_len
         && *unrecalled_chain_len <= chain.len();

@@ -1,5 +1,6 @@
 //! The store: outputs, undeclared files, inputs and named data.
 
+mod chains;
 mod client;
 mod core;
 mod inputs;

@@ -9,6 +9,7 @@
 //!   evacuation
 //! - `on_demand`: the evacuation for `yard node rm`
 //! - `log_archive`: the logs of an attempt as an archive
+//! - `packers`: the processes that read outputs as the job's user
 //! - `upload`: stores one archive on two coordinators
 //! - `tree_upload`: sends one coordinator the segments of an archive that it lacks
 //! - `bucket_upload`: uploads the data of a large archive to the cluster's bucket
@@ -34,6 +35,7 @@ mod log_archive;
 mod metrics;
 mod on_demand;
 mod outputs;
+mod packers;
 mod tree_upload;
 mod uncopied_data;
 mod unsaved;

@@ -1,4 +1,4 @@
-//! Copies the outputs of one attempt to the store, and records the results on the node
+//! Copies the outputs of attempts to the store, and records the results on the node
 //! (docs/adr/outputs.md). A job that declares no output has its undeclared files copied instead.
 
 use super::TaskAttempt;
@@ -8,6 +8,7 @@ use super::upload::{ResponseTally, Uploader};
 use crate::limits::{OUTPUT_NOTE_BYTES_MAX, REPLICA_COUNT};
 use crate::session::SessionState;
 use crate::uncopied_outputs::AttemptKey;
+use futures_util::{StreamExt, stream};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs, UdpSocket};
 use yard_agent_base::output_record::OutputRecord;
 use yard_agent_sys::wall_ms;
@@ -27,12 +28,31 @@ pub(crate) enum CopyOutcome {
     Unreadable(String, Hash),
 }
 
-/// Tries once to make each copy that an attempt lacks. `record` need not be stored, since the disk
-/// may be full.
+/// How many attempts are copied concurrently at most, and how many share one of those turns. Each
+/// turn costs a process.
+const CONCURRENT_ATTEMPTS_MAX: usize = 8;
+const ATTEMPTS_PER_TURN: usize = 16;
+
+/// Tries once to make each copy that some attempts lack, and returns the outcome for each. Their
+/// records need not be stored, since the disk may be full.
 pub(crate) async fn copy_outputs(
     session: &SessionState,
+    attempts: &[(AttemptKey, OutputRecord)],
+) -> Vec<CopyOutcome> {
+    let uploader = Uploader::new(session);
+    let copy = |(key, record): &'_ (AttemptKey, OutputRecord)| {
+        copy_attempt(session, &uploader, *key, record.clone())
+    };
+    let copies: Vec<_> = attempts.iter().map(copy).collect();
+    let turn_count = attempts.len().div_ceil(ATTEMPTS_PER_TURN).clamp(1, CONCURRENT_ATTEMPTS_MAX);
+    stream::iter(copies).buffered(turn_count).collect().await
+}
+
+async fn copy_attempt(
+    session: &SessionState,
+    uploader: &Uploader<'_>,
     key: AttemptKey,
-    record: &OutputRecord,
+    record: OutputRecord,
 ) -> CopyOutcome {
     let attempt = TaskAttempt { job: key.job, task: key.task, number: key.attempt };
     let list_copies = || {
@@ -51,7 +71,6 @@ pub(crate) async fn copy_outputs(
             return CopyOutcome::Unreadable(format!("cannot list the outputs: {error}"), [0; 32]);
         }
     };
-    let uploader = Uploader::new(session);
     let mut updated_record = record.clone();
     let mut outcome = CopyOutcome::Done;
     for copy in &copies {

@@ -6,6 +6,7 @@
 use super::TaskAttempt;
 use super::archive_stream::{PIECE_BYTES_MAX, stream_archive};
 use super::bucket_upload::{UploadedObject, upload_to_bucket};
+use super::packers::Packers;
 use super::tree_upload::upload_tree;
 use super::unsaved::{EvacuationProblem, UNKNOWN_SIZE};
 use crate::cluster::link;
@@ -72,12 +73,13 @@ pub(super) enum CopySource {
 }
 
 /// Uploads copies, and caches its connections. An uploader is short-lived: it serves one pass over
-/// the node's attempts, one checkpoint part, or one batch worker.
+/// the node's attempts, one chain, one checkpoint part, or one batch worker.
 pub(super) struct Uploader<'a> {
     session: &'a SessionState,
     /// The client or the connection error of each coordinator. This uploader does not retry a
     /// coordinator that was unreachable.
     clients: Mutex<BTreeMap<MemberId, Result<link::Client, Status>>>,
+    packers: Packers,
 }
 
 /// The responses of the coordinators about one copy.
@@ -161,7 +163,7 @@ impl ResponseTally {
 
 impl<'a> Uploader<'a> {
     pub(super) fn new(session: &'a SessionState) -> Uploader<'a> {
-        Uploader { session, clients: Mutex::default() }
+        Uploader { session, clients: Mutex::default(), packers: Packers::default() }
     }
 
     /// Stores a copy. Succeeds when enough coordinators have it on their disks, or when it is not
@@ -283,7 +285,7 @@ impl<'a> Uploader<'a> {
         let others = members.iter().flat_map(|(id, address)| self.get_or_connect(*id, address));
         let coordinators = [coordinator].into_iter().chain(others).collect();
         let (archive_result, upload_result) = tokio::join!(
-            stream_archive(self.session, copy, piece_tx),
+            stream_archive(self.session, &self.packers, copy, piece_tx),
             upload_to_bucket(permits, coordinators, (query_message, &similar_objects), piece_rx)
         );
         archive_result.map_err(archive_problem).and(upload_result)
@@ -312,7 +314,7 @@ impl<'a> Uploader<'a> {
         }
         let (piece_tx, piece_rx) = mpsc::channel(QUEUED_PIECES_MAX);
         let (archive_result, response) = tokio::join!(
-            stream_archive(self.session, copy, piece_tx),
+            stream_archive(self.session, &self.packers, copy, piece_tx),
             upload_tree(client, header_message, piece_rx)
         );
         archive_result.map(|()| response).map_err(archive_problem)
