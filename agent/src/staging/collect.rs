@@ -19,11 +19,10 @@ use yard_agent_base::output_size::has_no_files;
 use yard_agent_base::paths::Paths;
 use yard_agent_base::subprogram::Subprogram;
 use yard_agent_base::task_files::create_directories;
-use yard_agent_data::outputs::warnings_of_earlier_task;
 use yard_agent_data::outputs::{
     COLLECTION_PLAN_FILE, CollectionPlan, CollectionWarnings, OutputSource, cluster_stored_outputs,
     has_files_to_collect, needs_collection, reclaim_outputs_directory,
-    set_aside_files_beside_outputs,
+    set_aside_files_beside_outputs, undownloadable_entries_warning, warnings_of_earlier_task,
 };
 use yard_agent_sys::wall_ms;
 use yard_core::launch::{LaunchSpec, OutputSpec};
@@ -201,6 +200,11 @@ fn store_record(
         declared.chain(undeclared).for_each(|note| *note = INTERRUPTED_OUTPUT_NOTE.into());
     }
     let mut record = merge_with_stored(record, OutputRecord::read(&directory));
+    for output in record.outputs.iter_mut().filter(|output| output.collection_error.is_empty()) {
+        let path = paths.outputs(attempt.job, attempt.task, attempt.attempt).join(&output.name);
+        let warning = undownloadable_entries_warning(&path).unwrap_or_default();
+        output.collection_error = truncate_for_record(&warning);
+    }
     let names = record.outputs.iter().map(|output| &output.name);
     for name in names.chain(record.undeclared_files.iter().map(|files| &files.name)) {
         match outputs.seal(name) {

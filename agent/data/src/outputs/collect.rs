@@ -11,7 +11,7 @@
 
 use super::new_files::Baseline;
 use super::plan::{BaseDirectory, CollectionPlan, OutputSource, PathInBase, PathOutput};
-use super::transfer::{NewDirectories, TransferMode, retarget_links_and_list_external, transfer};
+use super::transfer::{NewDirectories, TransferMode, retarget_links, transfer};
 use super::undeclared::{ScannedDirectory, scanned_directories};
 use nix::fcntl::{OFlag, open};
 use nix::sys::stat::Mode;
@@ -260,19 +260,8 @@ impl Collector {
             Some(_) | None => destination.clone(),
         };
         let transfer_result = transfer(&resolved_path.path, &target, mode);
-        let external_links = retarget_links_and_list_external(&destination, Path::new(job_path));
+        retarget_links(&destination, Path::new(job_path));
         transfer_result.map_err(|cause| failure_message(&cause))?;
-        if let [first_link, other_links @ ..] = &external_links[..] {
-            let others_suffix = if other_links.is_empty() {
-                "".into()
-            } else {
-                format!(" and {} more", other_links.len())
-            };
-            let links = format!("{}{others_suffix}", first_link.display());
-            return Err(format!(
-                "the targets of symlinks that leave {declared_path} are not kept: {links}"
-            ));
-        }
         if is_unchanged && !has_no_files(&destination) {
             return Err(format!(
                 "the job did not write to {declared_path}; these files existed before"

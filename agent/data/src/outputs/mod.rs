@@ -19,6 +19,7 @@ mod new_files;
 mod plan;
 mod transfer;
 mod undeclared;
+mod undownloadable;
 
 pub use beside_outputs::{reclaim_outputs_directory, set_aside_files_beside_outputs};
 pub use collect::{
@@ -31,6 +32,7 @@ pub use plan::{
     BaseDirectory, COLLECTION_PLAN_FILE, CollectionPlan, OtherDirectory, OutputSource, PathInBase,
     PathOutput, RETAINED_SCRATCH_DIRECTORY, step_layer_name,
 };
+pub use undownloadable::undownloadable_entries_warning;
 
 /// Whether a job is expected to leave files that the node must keep. For any other job, the shim
 /// removes the collection plan if it finds no files.

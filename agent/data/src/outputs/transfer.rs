@@ -5,7 +5,7 @@ use rustix::fs::{AtFlags, CWD, Timespec, Timestamps, UTIME_OMIT, utimensat};
 use std::fs::{self, Metadata};
 use std::io;
 use std::os::unix::fs::{MetadataExt, symlink};
-use std::path::{Component, Path, PathBuf};
+use std::path::{Path, PathBuf};
 
 /// Whether a transfer keeps the original.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -116,10 +116,7 @@ fn set_modification_time(path: &Path, original: &Metadata) -> io::Result<()> {
 
 /// Repairs the symlinks of a tree that was moved from `old_root` to `root`: absolute links into
 /// `old_root` are replaced by relative ones.
-///
-/// Returns the links that point outside the tree, as paths relative to `root`.
-pub(super) fn retarget_links_and_list_external(root: &Path, old_root: &Path) -> Vec<PathBuf> {
-    let mut external_links = Vec::new();
+pub(super) fn retarget_links(root: &Path, old_root: &Path) {
     // Each directory to scan, with the relative path (`../..`) that leads from it back to `root`.
     let mut pending_directories = vec![(root.to_path_buf(), PathBuf::new())];
     while let Some((directory, path_to_root)) = pending_directories.pop() {
@@ -130,24 +127,14 @@ pub(super) fn retarget_links_and_list_external(root: &Path, old_root: &Path) -> 
                 pending_directories.push((path, path_to_root.join("..")));
             } else if file_type.is_symlink()
                 && let Ok(target) = fs::read_link(&path)
+                && let Ok(relative_target) = target.strip_prefix(old_root)
+                && !relative_target.as_os_str().is_empty()
             {
-                let leading_parent_components =
-                    target.components().take_while(|part| *part == Component::ParentDir);
-                if let Ok(relative_target) = target.strip_prefix(old_root)
-                    && !relative_target.as_os_str().is_empty()
-                {
-                    let _ = fs::remove_file(&path)
-                        .and_then(|()| symlink(path_to_root.join(relative_target), &path));
-                } else if target.is_absolute()
-                    || leading_parent_components.count() > path_to_root.components().count()
-                {
-                    external_links.extend(path.strip_prefix(root).map(PathBuf::from));
-                }
+                let _ = fs::remove_file(&path)
+                    .and_then(|()| symlink(path_to_root.join(relative_target), &path));
             }
         }
     }
-    external_links.sort();
-    external_links
 }
 
 #[cfg(test)]
@@ -168,10 +155,9 @@ mod tests {
         transfer(&from, &to, TransferMode::Move).unwrap();
         symlink("../epoch-2", to.join("a/inside")).unwrap();
         symlink("../../cache", to.join("a/outside")).unwrap();
-        assert_eq!(
-            retarget_links_and_list_external(&to, &from),
-            [Path::new("a/outside"), Path::new("data")]
-        );
+        retarget_links(&to, &from);
+        let warning = super::super::undownloadable_entries_warning(&to).unwrap();
+        assert!(warning.ends_with("not kept: a/outside and 1 more"), "{warning}");
         assert!(!from.join("epoch-2").exists() && to.join("a/earlier").exists());
         assert_eq!(fs::read_link(to.join("a/last")).unwrap(), Path::new("../epoch-2"));
         assert_eq!(fs::read_link(to.join("data")).unwrap(), Path::new("/data/set"));

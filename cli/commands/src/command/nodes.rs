@@ -66,8 +66,8 @@ pub(crate) async fn node(session: &Session, command: &NodeCommand) -> Result<u8,
         }
         NodeCommand::Rm { nodes, yes, force } => {
             for node in nodes {
-                move_files(session, node, *force).await?;
-                remove(session, node, *yes).await?;
+                let has_responded = move_files(session, node, *force).await?;
+                remove(session, node, has_responded, *yes).await?;
             }
         }
         NodeCommand::Invite { pool, life: lifetime } => {
@@ -84,18 +84,18 @@ pub(crate) async fn node(session: &Session, command: &NodeCommand) -> Result<u8,
 }
 
 /// Moves the files of a node that is about to be removed. Does nothing if the node does not
-/// respond, or if its removal will be refused.
-async fn move_files(session: &Session, name: &str, is_forced: bool) -> Result<(), Failure> {
+/// respond, or if its removal will be refused. Returns false in the first case.
+async fn move_files(session: &Session, name: &str, is_forced: bool) -> Result<bool, Failure> {
     let response = session.client.node(v1::GetNodeRequest { node: name.into() }).await?;
     let (node, now) = (response.node.unwrap_or_default(), response.now.unwrap_or_default());
     let is_drained = node.drain.as_ref().is_some_and(|drain| drain.at_cluster_ms <= now.cluster_ms);
     if !is_drained || !node.shares.is_empty() || node.state() != v1::NodeState::Up {
-        return Ok(());
+        return Ok(node.state() == v1::NodeState::Up);
     }
     // A node stays `Up` for a few seconds after its agent has stopped.
     let status = v1::ReplicationStatusRequest { node: name.into() };
     if !session.client.replication_status(status).await?.is_confirmed_by_node {
-        return Ok(());
+        return Ok(false);
     }
     let result = evacuate(session, name).await;
     show_progress_line("");
@@ -106,7 +106,7 @@ async fn move_files(session: &Session, name: &str, is_forced: bool) -> Result<()
             if refusal.status == UNIMPLEMENTED
                 || refusal.error_code() == Some(ErrorCode::FeatureLevelTooLow) =>
         {
-            return Ok(());
+            return Ok(true);
         }
         Err(error @ (ClientError::Denied(_) | ClientError::Refused(_))) if !is_forced => {
             return Err(error.into());
@@ -120,7 +120,7 @@ async fn move_files(session: &Session, name: &str, is_forced: bool) -> Result<()
     } else if !problem.is_empty() {
         print_message(&format!("warning: {message}"));
     }
-    Ok(())
+    Ok(true)
 }
 
 /// Waits until a node has copied its files. Returns why some have no copy, or an empty text.
@@ -137,12 +137,22 @@ async fn evacuate(session: &Session, node: &str) -> Result<String, ClientError> 
     }
 }
 
-async fn remove(session: &Session, node: &str, skip_confirmation: bool) -> Result<(), Failure> {
+async fn remove(
+    session: &Session,
+    node: &str,
+    has_responded: bool,
+    skip_confirmation: bool,
+) -> Result<(), Failure> {
     let served_volumes = file_servers::volumes_served_by(session, node).await;
     // This follows the warning about outputs and logs whose only copy is on the node.
     let advice = "The cluster cannot read them once the node is removed; they stay in logs/JOB/ in \
                   the agent's data directory";
-    let warnings = sole_copy_warnings(session, node, advice).await;
+    let mut warnings = sole_copy_warnings(session, node, advice).await;
+    if !has_responded {
+        warnings.push(format!(
+            "{node} does not respond, so its full logs and undeclared files cannot be moved"
+        ));
+    }
     if !warnings.is_empty() {
         warnings.iter().for_each(|warning| print_message(&format!("warning: {warning}")));
         // Ask only on a terminal, so that existing scripts can still remove nodes without `--yes`.

@@ -168,7 +168,7 @@ pub(crate) fn storage_refusal(error: BundleError) -> Refusal {
         }
         BundleError::Damaged(_) | BundleError::LengthMismatch => Refusal::without_error_code(
             Code::Aborted,
-            "the upload is incomplete, or a file changed during it",
+            "the upload is incomplete, or a file changed during it; repeat it to resume",
         ),
     }
 }

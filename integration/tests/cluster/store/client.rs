@@ -272,3 +272,12 @@ fn node_rm_needs_force_if_files_cannot_be_moved() {
     let removal = cluster.yard(&["node", "rm", "n1", "--force"]).run_ok();
     removal.assert_stderr_has(&["warning: cannot move all files of n1", "n1: removed"]);
 }
+
+#[test]
+fn node_rm_warns_that_an_unreachable_node_keeps_its_files_as_root() {
+    let mut hosts = crate::multi_host::hosts::MultiHostCluster::start_with_short_lease(1);
+    hosts.switch_host_off(1);
+    crate::world::await_true("the node is lost", || hosts.node_details(1)["state"] == "Lost");
+    let removal = hosts.yard(&["node", "rm", "n1"]).run_ok();
+    removal.assert_stderr_has(&["its full logs and undeclared files cannot be moved"]);
+}

@@ -145,3 +145,15 @@ fn a_job_with_code_keeps_its_files_in_an_image_as_root() {
         "_home_runs/model.pt _image_opt/ml/model.pt _image_workspace/out/model.pt _tmp_m/w"
     );
 }
+
+#[test]
+fn entries_that_a_download_would_omit_are_reported_when_the_job_finishes() {
+    let cluster = Cluster::start(1);
+    let script = r"cd $YARD_OUTPUT_A; echo w >$TMPDIR/w; ln -s $TMPDIR/w w; ln -s $PWD/w inside
+        echo x >$YARD_OUTPUT_B/$(printf 'caf\351')";
+    let result = run(&cluster, "code: .\noutputs: [a, b]", script);
+    result.assert_stderr_has(&[
+        "leave the output are not kept: w\n",
+        "not UTF-8 cannot be downloaded",
+    ]);
+}
