@@ -18,8 +18,11 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, SystemTime};
 use tokio::time::{Instant, sleep, timeout};
+use yard_agent_base::shim_dir::RECORD_FILE;
 use yard_agent_shim::checkpoints::managed::{Request, ResumeNotes, Survey, write_resume_choice};
 use yard_agent_shim::checkpoints::snapshot::{News, SnapshotRequest};
+use yard_agent_shim::shim::record::RecordedState;
+use yard_common::ExitCause;
 use yard_common::cause::PrepareStep;
 use yard_convert::wire::Payload;
 use yard_core::checkpoints::{
@@ -125,7 +128,7 @@ impl Stage for LastScanStage {
             // `CheckpointStage` repeats the request, and handles its result.
             if let Ok(directory) = directory_of(staged)
                 && let Ok(News { notes, .. }) =
-                    directory.run_snapshot(SnapshotRequest::Finish, None).await
+                    directory.run_snapshot(finish_request(staged), None).await
             {
                 notes.iter().for_each(|note| directory.report(note));
             }
@@ -166,7 +169,7 @@ async fn wait_until_copied(staged: &StagedAssignment) {
 async fn survey_after_exit(staged: &StagedAssignment, directory: &CheckpointDirectory) -> bool {
     // If the survey fails, so will the capture, which reports the cause.
     if directory.first_snapshot_name.is_some() {
-        let Ok(news) = directory.run_snapshot(SnapshotRequest::Finish, None).await else {
+        let Ok(news) = directory.run_snapshot(finish_request(staged), None).await else {
             return true;
         };
         let cluster = &staged.context.cluster;
@@ -185,6 +188,13 @@ async fn survey_after_exit(staged: &StagedAssignment, directory: &CheckpointDire
         ));
     }
     survey.has_new_files
+}
+
+/// The request for the last scan. A shell reports a signal as a code above 128.
+fn finish_request(staged: &StagedAssignment) -> SnapshotRequest {
+    let record = RecordedState::read(&staged.shim_dir.join(RECORD_FILE)).unwrap_or_default();
+    let cause = record.exits.last().map(|exit| exit.cause);
+    SnapshotRequest::Finish { were_killed: !matches!(cause, Some(ExitCause::Exited(..=128))) }
 }
 
 fn directory_of(staged: &StagedAssignment) -> io::Result<CheckpointDirectory> {

@@ -91,6 +91,22 @@ pub(super) fn is_complete(path: &Path) -> io::Result<bool> {
     }
 }
 
+/// Whether a file's own structure shows that its writer has finished, unless [`is_complete`] finds
+/// otherwise. Arrays and unknown formats may be written in place, at their full length.
+pub(super) fn shows_its_end(path: &Path) -> bool {
+    use FileFormat::{Hdf5, Json, Npy, Pickle, Safetensors, Zip};
+    // The safetensors library extends a file first, and then fills it.
+    let has_no_hole = |file: File| {
+        let len = file.metadata().map(|metadata| metadata.len()).ok();
+        rustix::fs::seek(&file, rustix::fs::SeekFrom::Hole(0)).ok() == len
+    };
+    match format_of(path) {
+        Some(Zip | Hdf5 | Pickle | Json) => true,
+        Some(Safetensors) => open_nonblocking(path).is_ok_and(has_no_hole),
+        Some(Npy) | None => false,
+    }
+}
+
 /// Whether a file has a format that is useless until it is fully written. Programs also append to
 /// files of other formats, such as logs, pickles and HDF5 tables.
 pub(super) fn is_written_whole(path: &Path) -> bool {

@@ -42,7 +42,7 @@ use capture::Selection;
 use listing::{Kind, Listing};
 use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
-use state::{Store, Tracking};
+use state::{Ranks, Store, Tracking};
 use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::MetadataExt;
@@ -91,7 +91,10 @@ pub enum SnapshotRequest {
     },
     /// Scans once more after the ranks have exited, and keeps the files for a capture although the
     /// outputs are moved away. The response is [`News`].
-    Finish,
+    Finish {
+        /// Whether a signal has ended the ranks.
+        were_killed: bool,
+    },
 }
 
 /// What the agent must report.
@@ -158,9 +161,10 @@ pub(super) fn serve(
             serde_json::to_value(watch(shim_dir, &store, known_sequence)?)?
         }
         // The ranks have never started.
-        SnapshotRequest::Finish if !store.exists() => serde_json::to_value(News::default())?,
-        SnapshotRequest::Finish => {
-            serde_json::to_value(finish(&Plan::read(shim_dir)?, &store, boot_clock_ms())?)?
+        SnapshotRequest::Finish { .. } if !store.exists() => serde_json::to_value(News::default())?,
+        SnapshotRequest::Finish { were_killed } => {
+            let ranks = if were_killed { Ranks::Killed } else { Ranks::Exited };
+            serde_json::to_value(finish(&Plan::read(shim_dir)?, &store, ranks, boot_clock_ms())?)?
         }
         SnapshotRequest::Capture {
             known_sequence,
@@ -206,7 +210,7 @@ fn watch(shim_dir: &Path, store: &Store, known_sequence: u64) -> io::Result<News
         let started_at = Instant::now();
         let news = store.update(|state| {
             let now_ms = boot_clock_ms();
-            store.scan(&plan, state, (now_ms, false))?;
+            store.scan(&plan, state, (now_ms, Ranks::Running))?;
             if now_ms >= next_search_at_ms {
                 next_search_at_ms = now_ms + UNPRESERVED_INTERVAL_MS;
                 // A program that waits for the files of other nodes may never finish a save.
@@ -285,9 +289,9 @@ fn take_news(plan: &Plan, state: &mut Tracking, known_sequence: u64) -> News {
     }
 }
 
-fn finish(plan: &Plan, store: &Store, now_ms: u64) -> io::Result<News> {
+fn finish(plan: &Plan, store: &Store, ranks: Ranks, now_ms: u64) -> io::Result<News> {
     store.update(|state| {
-        let mut listing = store.scan(plan, state, (now_ms, true))?;
+        let mut listing = store.scan(plan, state, (now_ms, ranks))?;
         if state.final_listing.is_none() {
             keep_final_files(store, state, &mut listing)?;
             if plan.position == 0 && store.has_read_restored() == Some(false) {
@@ -370,7 +374,7 @@ fn try_capture(
     let scanned_at_ms = clock();
     let has_format = plan.format.is_some();
     let selected = store.update(|state| {
-        let listing = store.scan(plan, state, (scanned_at_ms, false))?;
+        let listing = store.scan(plan, state, (scanned_at_ms, Ranks::Running))?;
         let part_save = if has_succeeded {
             let mut part_save = state.tracker.describe_as_is(has_format, scanned_at_ms);
             // If the job has deleted its save, as Keras does at the end, only other files remain.

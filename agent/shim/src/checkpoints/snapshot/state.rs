@@ -45,6 +45,14 @@ pub(super) struct Tracking {
     pub(super) captured_checksum: u32,
 }
 
+/// The state of the ranks at a scan.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Ranks {
+    Running,
+    Exited,
+    Killed,
+}
+
 /// Where an assignment's state is stored.
 pub(super) struct Store {
     pub(super) directory: PathBuf,
@@ -87,20 +95,24 @@ impl Store {
         &self,
         plan: &Plan,
         state: &mut Tracking,
-        (now_ms, has_exited): (u64, bool),
+        (now_ms, ranks): (u64, Ranks),
     ) -> io::Result<Listing> {
         if let Some(listing) = &state.final_listing {
             return Ok(listing.clone());
         }
         let tracker = &mut state.tracker;
         let listing = Listing::read(plan)?;
+        let has_exited = ranks != Ranks::Running;
         if has_exited {
             tracker.keep_open_logs();
         }
-        tracker.record(compare(tracker, &listing), now_ms);
+        let scan = compare(tracker, &listing);
+        let files_in_use = files_in_use_at_exit(tracker, &scan, ranks);
+        tracker.record(scan, now_ms);
         if tracker.may_settle(now_ms, has_exited) {
             let was_restored = tracker.restored.is_some();
-            tracker.settle(&self.run_checks(plan, tracker, &listing), now_ms, has_exited);
+            let checks = self.run_checks(plan, tracker, &listing, &files_in_use);
+            tracker.settle(&checks, now_ms, has_exited);
             if was_restored && tracker.restored.is_none() {
                 let _ = fs::remove_dir_all(self.directory.join(WITNESS_DIR));
             }
@@ -123,12 +135,21 @@ impl Store {
         fs::rename(new_path, self.directory.join(STATE_FILE))
     }
 
-    fn run_checks(&self, plan: &Plan, tracker: &Tracker, listing: &Listing) -> Checks {
+    fn run_checks(
+        &self,
+        plan: &Plan,
+        tracker: &Tracker,
+        listing: &Listing,
+        files_in_use: &BTreeSet<String>,
+    ) -> Checks {
         let burst_names = || tracker.burst.iter().flat_map(|burst| &burst.files);
         let is_truncated = |name: &&String| {
             let file = listing.entries.get(*name).filter(|entry| entry.kind == Kind::File);
             // A file that has just been deleted shows as a change in the next scan.
-            file.is_some_and(|file| !integrity::is_complete(&file.path()).unwrap_or(true))
+            file.is_some_and(|file| {
+                !integrity::is_complete(&file.path()).unwrap_or(true)
+                    || files_in_use.contains(*name) && !integrity::shows_its_end(&file.path())
+            })
         };
         let new_names: Vec<&String> = burst_names().chain(tracker.history.save.keys()).collect();
         Checks {
@@ -138,6 +159,23 @@ impl Store {
             has_read_restored: self.has_read_restored(),
         }
     }
+}
+
+/// The files that the ranks may have been writing when they stopped. The exit closes them all.
+fn files_in_use_at_exit(tracker: &Tracker, scan: &Scan, ranks: Ranks) -> BTreeSet<String> {
+    let is_in_use = |file: &&ScannedFile| {
+        let was_open = tracker.files.get(&file.name).is_some_and(|it| it.open_since_ms.is_some());
+        let saved = tracker.history.save.get(&file.name);
+        match ranks {
+            Ranks::Running => false,
+            // A signal handler may exit in the middle of a save, or may itself write new files.
+            Ranks::Exited => {
+                was_open && saved.is_some_and(|it| it.version.inode == file.version.inode)
+            }
+            Ranks::Killed => was_open || file.content.is_binary,
+        }
+    };
+    scan.files.iter().filter(is_in_use).map(|file| file.name.clone()).collect()
 }
 
 /// Whether this node captures a file: the job wrote it here, or it was restored from this node's

@@ -151,7 +151,7 @@ pub(super) struct ScannedFile {
 /// The results of the checks that are too slow for every scan.
 #[derive(Debug, Default)]
 pub(super) struct Checks {
-    /// A truncated file of the burst.
+    /// A file of the burst that is truncated, or that the ranks were writing when they stopped.
     pub(super) truncated_name: Option<String>,
     /// The complete entries of `checkpoint.format` that have files of the burst or of the newest
     /// save; `None` without a format.

@@ -150,7 +150,7 @@ impl Node {
             let step_ms = if end_ms - self.now_ms > 10_000 { 2_000 } else { SCAN_INTERVAL_MS };
             self.now_ms = end_ms.min(self.now_ms + step_ms);
             let news = store.update(|state| {
-                store.scan(&self.plan, state, (self.now_ms, false))?;
+                store.scan(&self.plan, state, (self.now_ms, Ranks::Running))?;
                 Ok(take_news(&self.plan, state, self.known_sequence))
             });
             self.handle(news.unwrap());
@@ -158,7 +158,12 @@ impl Node {
     }
 
     fn exit(&mut self) -> News {
-        let news = finish(&self.plan, &Store::of(self.directory.path()), self.now_ms).unwrap();
+        self.stop(Ranks::Exited)
+    }
+
+    fn stop(&mut self, ranks: Ranks) -> News {
+        let news =
+            finish(&self.plan, &Store::of(self.directory.path()), ranks, self.now_ms).unwrap();
         self.handle(news.clone());
         news
     }

@@ -110,7 +110,7 @@ fn check(program: &Program, may_resume_within_first_save: bool) {
     let mut run = Run { node, program, operation_count: 0 };
     let finished_count = (1..=SAVE_COUNT).take_while(|save| run.save(*save).is_some()).count();
     if program.is_node_alive {
-        run.node.exit();
+        run.node.stop(Ranks::Killed);
     }
     if finished_count == 0 && may_resume_within_first_save {
         return;

@@ -77,6 +77,39 @@ fn a_truncated_or_open_file_delays_the_snapshot_and_causes_a_warning() {
 }
 
 #[test]
+fn a_save_in_place_that_the_exit_interrupts_gets_no_snapshot() {
+    for ranks in [Ranks::Killed, Ranks::Exited] {
+        let mut node = Node::start();
+        node.save(&["out/array"], "11");
+        let file = File::options().write(true).open(node.path("out/array")).unwrap();
+        node.write_to(&file, b"\x002");
+        node.wait(SCAN_INTERVAL_MS);
+        drop(file);
+        node.stop(ranks);
+        assert_eq!(node.resumed().read("out/array"), "11", "{ranks:?}");
+    }
+}
+
+#[test]
+fn a_safetensors_file_that_was_extended_but_not_filled_gets_no_snapshot() {
+    const DATA_BYTES: usize = 1 << 20;
+    let header = format!(r#"{{"w":{{"data_offsets":[0,{DATA_BYTES}]}}}}"#);
+    let start = [&(header.len() as u64).to_le_bytes(), header.as_bytes()].concat();
+    let whole = [&start[..], &[1; DATA_BYTES]].concat();
+    for (data, snapshot_count) in [(&start, 1), (&whole, 2)] {
+        let mut node = Node::start();
+        node.write_to(&node.create("out/model.safetensors"), &whole);
+        node.wait(SETTLE_MS);
+        let file = node.create("out/.tmpAb3xYz");
+        file.set_len(whole.len() as u64).unwrap();
+        node.write_to(&file, data);
+        drop(file);
+        node.stop(Ranks::Killed);
+        assert_eq!(node.evidence().len(), snapshot_count);
+    }
+}
+
+#[test]
 fn logs_neither_trigger_nor_delay_a_snapshot_and_are_part_of_it() {
     let mut node = Node::start();
     let open_log = node.create("out/train.txt");
