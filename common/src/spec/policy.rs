@@ -247,7 +247,7 @@ record! {
         /// and `$YARD_RESUME_STEP` for its step.
         resume_args: Vec<Text> = Vec::new(),
         /// How many numbered saves, such as `step-100`, a snapshot of `path` includes in addition
-        /// to the best one. Defaults to 2.
+        /// to the best one. Defaults to all. A declared output is always complete.
         keep: Option<Count<1, 1_000_000>> = None,
         /// Checkpoint directory, on storage that all nodes share. Without it, the cluster copies
         /// the checkpoints from each node's own disk.

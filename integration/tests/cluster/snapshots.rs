@@ -248,3 +248,17 @@ fn a_path_outside_the_jobs_own_copy_is_refused() {
         .run_ok()
         .assert_stdout_has(&["/srv/run is not in the job's own copy"]);
 }
+
+#[test]
+fn a_resumed_job_has_all_of_its_numbered_saves() {
+    let cluster = Cluster::start(1);
+    let script = r"if [ $YARD_ATTEMPT = 2 ]; then echo out/*/model.pkl; exit; fi
+        for fold in 0 1 2 3; do mkdir -p out/$fold; printf '\0%s' $fold > out/$fold/model.pkl; done
+        exec sleep 1000";
+    let job = submit(&cluster.home, "checkpoint: {path: out}", script);
+    await_durable_snapshot(&cluster.home, &job, 1);
+    cluster.yard(&["requeue", &job]).run_ok();
+    cluster.yard(&["wait", &job]).run_ok();
+    let logs = cluster.yard(&["logs", &job]).run_ok().stdout;
+    assert_eq!(logs, "out/0/model.pkl out/1/model.pkl out/2/model.pkl out/3/model.pkl\n");
+}

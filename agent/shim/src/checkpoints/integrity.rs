@@ -153,6 +153,11 @@ fn extension(path: &Path) -> &str {
     path.extension().and_then(OsStr::to_str).unwrap_or_default()
 }
 
+/// Whether a file has the extension of a format in which programs save models.
+pub(super) fn has_model_extension(path: &Path) -> bool {
+    has_binary_extension(path) || recognize(path, &[]) == Some(FileFormat::Safetensors)
+}
+
 fn has_binary_extension(path: &Path) -> bool {
     let extension = extension(path);
     WHOLE_FILE_EXTENSIONS.contains(&extension) || APPENDABLE_EXTENSIONS.contains(&extension)

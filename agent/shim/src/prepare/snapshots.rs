@@ -124,6 +124,9 @@ fn build_plan(sandbox: &Sandbox, settings: &SnapshotSettings) -> Result<Plan, Pr
         node_count: assignment.nodes.len() as u32,
         format: checkpoint.and_then(|checkpoint| checkpoint.format.clone()),
         keep_count: settings.keep_count,
+        output_names: cluster_stored_outputs(&sandbox.launch)
+            .filter_map(|output| output.workdir_path.as_deref().map(name_of))
+            .collect(),
         own_resume_name: resume_name
             .filter(|_| !sandbox.resumes_from_other_job)
             .map(|(name, _)| name.to_string()),

@@ -191,8 +191,14 @@ fn is_log(tracker: &Tracker, name: &str) -> bool {
 }
 
 fn omitted_entries(plan: &Plan, tracker: &Tracker, listing: &Listing) -> BTreeSet<String> {
+    let Some(keep_count) = plan.keep_count else { return BTreeSet::new() };
+    let is_in_output =
+        |name: &str| plan.output_names.iter().any(|output| names::below(name, output).is_some());
     let state_files = listing.files().filter(|(name, entry)| {
-        !entry.is_output && !is_log(tracker, name) && state::is_own(tracker, name, entry)
+        !entry.is_output
+            && !is_in_output(name)
+            && !is_log(tracker, name)
+            && state::is_own(tracker, name, entry)
     });
     let candidates: Vec<Candidate<'_>> = state_files
         .map(|(name, entry)| {
@@ -200,7 +206,7 @@ fn omitted_entries(plan: &Plan, tracker: &Tracker, listing: &Listing) -> BTreeSe
             Candidate { name, entry, is_binary }
         })
         .collect();
-    let mut omitted = retention::omitted_entries(&candidates, plan.keep_count);
+    let mut omitted = retention::omitted_entries(&candidates, keep_count);
     // One save may have several entries of a series, if `checkpoint.keep` applies to its shards.
     omitted.retain(|entry| {
         !tracker.history.save.keys().any(|name| names::below(name, entry).is_some())

@@ -141,7 +141,9 @@ impl History {
             let len = lens[&slot];
             let previous_len = self.previous_lens.get(&slot).copied().unwrap_or(0);
             let is_much_smaller = previous_len >= STEADY_BYTES_MIN && len < previous_len / 10 * 9;
+            // Orbax distributes its data over such files differently in each save.
             len < previous_len
+                && !names::has_hash(name)
                 && (len == 0
                     || file.is_binary && !is_verified(name) && (has_exited || is_much_smaller))
         };
@@ -203,7 +205,6 @@ impl History {
     }
 }
 
-/// Files whose names are hashes share a slot, and cannot be paired with those of another save.
 fn largest_lens(files: &BTreeMap<String, SavedFile>) -> BTreeMap<String, u64> {
     let mut lens = BTreeMap::new();
     for (name, file) in files {

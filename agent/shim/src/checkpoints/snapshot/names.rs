@@ -1,13 +1,14 @@
 //! What the name of a file suggests. A *name* is a path in the snapshot, such as `out/step-5/a.pt`.
 //!
-//! A wrong guess here may delay a snapshot or make it larger. Only [`numbered_entry`] can make a
-//! snapshot omit files, so it accepts few names.
+//! A wrong guess here may delay a snapshot or make it larger. Only `checkpoint.keep` makes a
+//! snapshot omit saves.
 
+use super::super::integrity;
 use super::super::managed::names::{COUNTER_WORDS, SHARD_WORDS};
 use std::ffi::{OsStr, OsString};
 use std::ops::Range;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 /// The extensions of files that a program writes all the time, or that are no training state.
 const LOG_EXTENSIONS: [&str; 24] = [
@@ -128,6 +129,12 @@ pub(super) fn is_log(name: &str) -> bool {
     LOG_EXTENSIONS.contains(&extension)
         || file_name.contains("tfevents")
         || name.split('/').any(|component| LOG_DIRECTORIES.contains(&component))
+            && !integrity::has_model_extension(Path::new(name))
+}
+
+/// Whether a name has a hash or a random id.
+pub(super) fn has_hash(name: &str) -> bool {
+    parse(name).iter().flat_map(|(_, numbers)| numbers).any(|number| number.role == Role::Hash)
 }
 
 /// Whether the name is that of the best model so far, which not every save writes.

@@ -24,6 +24,9 @@ pub(crate) struct Plan {
     pub(crate) format: Option<Box<str>>,
     /// The job's `checkpoint.keep`.
     pub(crate) keep_count: Option<u32>,
+    /// The paths in a snapshot of the outputs that are declared as paths.
+    #[serde(default)]
+    pub(crate) output_names: Vec<String>,
     /// The name of the restored checkpoint, unless it is another job's.
     pub(crate) own_resume_name: Option<String>,
     /// Whether the attempt has a restored checkpoint.

@@ -1,4 +1,4 @@
-//! Chooses the numbered saves that a snapshot omits, so that it does not grow with every save.
+//! Chooses the numbered saves that a snapshot omits if the job sets `checkpoint.keep`.
 
 use super::super::integrity;
 use super::super::pickle_prefix::PicklePrefix;
@@ -7,8 +7,6 @@ use super::names::{self, NumberedEntry};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Read;
 
-/// How many saves of a series a snapshot has, unless the job sets `checkpoint.keep`.
-const KEEP_COUNT_DEFAULT: u32 = 2;
 /// How much of a text file is searched for the names of saves.
 const REFERENCE_BYTES_MAX: u64 = 4 * 1024;
 
@@ -25,11 +23,8 @@ pub(super) struct Candidate<'a> {
 /// The names of the files and directories to omit. Of each series, a snapshot keeps the newest
 /// saves, and those that a kept file refers to: the best one, and the target of a pointer file or a
 /// symlink.
-pub(super) fn omitted_entries(
-    files: &[Candidate<'_>],
-    keep_count: Option<u32>,
-) -> BTreeSet<String> {
-    let entry_of = |name| names::numbered_entry(name, keep_count.is_some());
+pub(super) fn omitted_entries(files: &[Candidate<'_>], keep_count: u32) -> BTreeSet<String> {
+    let entry_of = |name| names::numbered_entry(name, /* accepts_any_number */ true);
     // Numbered text next to binary saves holds results, such as those of each evaluation.
     let has_binary = files.iter().any(|file| file.is_binary);
     let mut series: BTreeMap<String, Saves<'_>> = BTreeMap::new();
@@ -44,7 +39,7 @@ pub(super) fn omitted_entries(
     for saves in series.values() {
         let mut saves: Vec<_> = saves.iter().collect();
         saves.sort_by_key(|(counters, (modified_ns, _))| (*modified_ns, *counters));
-        let old_saves = saves.iter().rev().skip(keep_count.unwrap_or(KEEP_COUNT_DEFAULT) as usize);
+        let old_saves = saves.iter().rev().skip(keep_count as usize);
         let entries = old_saves.flat_map(|(_, (_, entries))| entries);
         old_entries.extend(entries.map(|entry| (entry.name, entry.stem)));
     }

@@ -43,13 +43,16 @@ fn files_of_the_code_are_not_stored_and_stay_deleted() {
 }
 
 #[test]
-fn a_snapshot_has_the_newest_numbered_saves_and_the_best() {
-    let mut node = Node::start();
+fn with_keep_a_snapshot_has_the_newest_saves_the_best_and_all_of_an_output() {
+    let mut node = Node::with_plan(|plan| {
+        (plan.keep_count, plan.output_names) = (Some(2), vec!["out/folds".into()])
+    })
+    .restored_from(&[]);
     for step in [1, 2, 10, 11, 12] {
         let state = r#"{"best_model_checkpoint": "out/checkpoint-10"}"#;
         node.write_text(&format!("out/checkpoint-{step}/trainer_state.json"), state);
         node.write_text(&format!("out/eval_step_{step}.json"), "{}");
-        node.save(&[&format!("out/checkpoint-{step}/w"), &format!("out/fold{step}/w")], "w");
+        node.save(&[&format!("out/checkpoint-{step}/w"), &format!("out/folds/{step}/w")], "w");
     }
     let files = node.resumed().files();
     let count = |prefix: &str| files.iter().filter(|name| name.starts_with(prefix)).count();

@@ -110,6 +110,15 @@ fn a_safetensors_file_that_was_extended_but_not_filled_gets_no_snapshot() {
 }
 
 #[test]
+fn a_model_in_the_directory_of_a_tracker_is_a_save() {
+    let mut node = Node::start();
+    node.save(&["out/mlruns/1/metrics/loss"], "0");
+    node.save(&["out/mlruns/1/checkpoints/step=5.ckpt"], "weights");
+    node.save(&["out/mlruns/1/checkpoints/step=9.ckpt"], "weights");
+    assert_eq!(node.evidence(), [Unconfirmed, Repeated]);
+}
+
+#[test]
 fn logs_neither_trigger_nor_delay_a_snapshot_and_are_part_of_it() {
     let mut node = Node::start();
     let open_log = node.create("out/train.txt");
@@ -304,7 +313,7 @@ fn a_model_outside_the_preserved_paths_is_found() {
 }
 
 #[test]
-fn files_that_differ_only_in_a_hash_are_compared_by_the_largest() {
+fn the_sizes_of_files_that_are_named_by_hashes_may_vary() {
     let mut node = Node::start();
     for (step, lens) in [(1, [100, 9_000]), (2, [9_000, 100]), (3, [100, 100])] {
         for (digit, len) in ["a", "b"].into_iter().zip(lens) {
@@ -312,7 +321,7 @@ fn files_that_differ_only_in_a_hash_are_compared_by_the_largest() {
         }
         node.wait(SETTLE_MS);
     }
-    assert_eq!(node.evidence(), [Unconfirmed, Repeated]);
+    assert_eq!(node.evidence(), [Unconfirmed, Repeated, Repeated]);
 }
 
 #[test]
