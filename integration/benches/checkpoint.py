@@ -27,7 +27,7 @@ from checkpoint_job import BASELINE_SECONDS
 from dev_cluster import figure
 
 TIMEOUT_SECONDS = 900
-POLL_SECONDS = 0.05
+POLL_SECONDS = 0.1
 
 
 @dataclass
@@ -179,6 +179,8 @@ def await_copies(cluster: Cluster) -> CopyTimes:
             sys.exit(f"the checkpoint has a warning: {checkpoints['warning']}")
         return bool(checkpoints.get(field))
 
+    wait_until("the job has saved", lambda: event_times(cluster, "written"))
+    time.sleep(max(0, event_times(cluster, "written")[0] + BASELINE_SECONDS - time.time() - 0.2))
     cpu_start = cluster.cpu_seconds()
     safe = wait_until("the checkpoint is safe", lambda: has_step("safe_step"))
     cpu_seconds = cluster.cpu_seconds() - cpu_start

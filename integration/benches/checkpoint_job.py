@@ -42,6 +42,7 @@ def main() -> None:
     else:
         path = Path(os.environ["YARD_CHECKPOINT_DIR"], "step-1")
         write_checkpoint(path, int(size_mib))
+        print("written", time.time())
         train(activity == "busy", BASELINE_SECONDS)
         print("reported", time.time())
         subprocess.run(["yard", "report", "--checkpoint", path, "--step", "1"], check=True)

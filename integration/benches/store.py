@@ -45,7 +45,7 @@ def report(name: str, seconds: float, baseline_seconds: float) -> None:
 def measure_array(yard: Yard) -> None:
     Path("code").mkdir()
     Path("code/task.sh").write_text('echo "$YARD_TASK_INDEX" >"$YARD_OUTPUT_OUT/result"\n')
-    array = ["submit", "--wait", "--array", f"1-{TASK_COUNT}", "--cpus", "0.1"]
+    array = ["submit", "--wait", "--array", f"1-{TASK_COUNT}"]
     plain = seconds_of(lambda: yard(*array, "--", "true"))
     figure("plain_array", plain, "s")
     with_outputs = [*array, "--code", "code", "--outputs", "out", "--", "sh", "task.sh"]

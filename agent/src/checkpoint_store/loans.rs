@@ -24,7 +24,8 @@ use yard_runtime::digest::{Hash, hex};
 
 /// How often the loans are reviewed while no writer waits.
 const REVIEW_INTERVAL: Duration = Duration::from_millis(500);
-/// If nothing reads the only copy on a node for this long, no replica is being made.
+/// If nothing reads the only copy on a node for this long, plus as much per GiB, no replica is being
+/// made. A replica is flushed after its last read.
 const IDLE_TIME_MAX: Duration = Duration::from_secs(10);
 
 /// The loans of a node.
@@ -170,7 +171,9 @@ impl ArchiveStore {
                 loans.copying_tasks.extend(task);
                 due.push((hash, archive));
             } else if need == Need::Only
-                && (archive.has_deleted_file() || archive.idle_time() > IDLE_TIME_MAX)
+                && (archive.has_deleted_file()
+                    || archive.idle_time()
+                        > IDLE_TIME_MAX * (1 + (archive.size_bytes >> 30) as u32))
                 && self.has_space_for(&archive)
             {
                 due.push((hash, archive));

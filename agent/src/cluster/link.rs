@@ -1,5 +1,5 @@
 //! Opens the agent's connections to coordinators. Some connections are persistent, each log or file
-//! request gets its own, and other calls use short-lived ones.
+//! request has one to itself, and other calls use short-lived ones.
 //!
 //! If the agent cannot reach a coordinator directly, another coordinator relays the connection.
 

@@ -2,8 +2,8 @@
 //! announces only a *ticket*, a token that identifies the request. The coordinator that the client
 //! called keeps the request itself. The agent connects to that coordinator, exchanges the ticket
 //! for the request, and replies. A request with a small response may reuse the connection that the
-//! agent keeps open to that coordinator for lease renewals. Every other request gets its own
-//! connection, so that bulk data delays nothing else.
+//! agent keeps open to that coordinator for lease renewals. Every other request has a connection
+//! to itself, so that bulk data delays nothing else.
 
 mod attempt_ref;
 mod backup_files;
@@ -18,6 +18,7 @@ mod files;
 mod flow_control;
 mod forward;
 mod gang;
+mod idle_clients;
 mod images;
 mod log_merge;
 mod logs;
@@ -38,6 +39,7 @@ pub(crate) use temporary_mounts::TemporaryMounts;
 
 use super::SessionState;
 use crate::cluster::link;
+use idle_clients::IdleClients;
 use request_limits::{LimitReached, RequestLimiter, RequestLimits, RequestPermit, Requester};
 use std::sync::Arc;
 use std::time::Duration;
@@ -168,6 +170,7 @@ pub(super) struct DataRequests {
     refusal_limiter: RequestLimiter,
     /// Limits `exec` and `forward` requests, which also count toward `request_limiter`.
     interactive_limiter: RequestLimiter,
+    idle_clients: IdleClients,
     handlers: JoinSet<()>,
 }
 
@@ -178,6 +181,7 @@ impl DataRequests {
             request_limiter: RequestLimiter::new(RequestLimits::REQUESTS),
             refusal_limiter: RequestLimiter::new(RequestLimits::REFUSALS),
             interactive_limiter: RequestLimiter::new(RequestLimits::INTERACTIVE_SESSIONS),
+            idle_clients: IdleClients::default(),
             handlers: JoinSet::new(),
         }
     }
@@ -203,17 +207,30 @@ impl DataRequests {
         };
         let session = self.session.clone();
         let interactive_limiter = self.interactive_limiter.clone();
+        let idle_clients = self.idle_clients.clone();
         self.handlers.spawn(async move {
-            let member = announcement.member_id;
-            if let Err(error) = connect_and_serve(
-                &session,
-                announcement,
-                (permit, reached_limit),
-                &interactive_limiter,
-            )
-            .await
-            {
-                tracing::warn!(member, error, "cannot serve a data request");
+            let serve = async {
+                let idle = idle_clients.take(&announcement);
+                let client =
+                    idle.map_or_else(|| session.cluster.client_for_call(&announcement), Ok)?;
+                let admission = (permit, reached_limit);
+                connect_and_serve(
+                    &session,
+                    client.clone(),
+                    &announcement,
+                    admission,
+                    &interactive_limiter,
+                )
+                .await?;
+                Ok::<_, String>(client)
+            };
+            match serve.await {
+                Ok(client) => idle_clients.offer(&announcement, client).await,
+                Err(error) => tracing::warn!(
+                    member = announcement.member_id,
+                    error,
+                    "cannot serve a data request"
+                ),
             }
         });
     }
@@ -239,17 +256,17 @@ fn log_panic(result: Result<(), tokio::task::JoinError>) {
 /// instead.
 async fn connect_and_serve(
     session: &Arc<SessionState>,
-    announcement: DataCall,
+    mut client: link::Client,
+    announcement: &DataCall,
     (permit, reached_limit): (RequestPermit, Option<LimitReached>),
     interactive_limiter: &RequestLimiter,
 ) -> Result<(), String> {
-    let mut client = session.cluster.client_for_call(&announcement)?;
     let (reply_tx, reply_rx) = mpsc::channel(STREAM_QUEUE_LEN_MAX);
     let replies = ReplySender { queue: reply_tx };
     let timeout_error = |_| "the coordinator does not respond".to_string();
     let disconnect_error = |Disconnected| "the coordinator disconnected".to_string();
     // Queue the ticket first, so that it is sent as the stream opens.
-    replies.send(Reply::Ticket(announcement.ticket)).await.map_err(disconnect_error)?;
+    replies.send(Reply::Ticket(announcement.ticket.clone())).await.map_err(disconnect_error)?;
     let response = timeout(REQUEST_TIMEOUT, client.data(ReceiverStream::new(reply_rx))).await;
     let response =
         response.map_err(timeout_error)?.map_err(|status| link::describe_status(&status))?;
