@@ -38,6 +38,10 @@ pub const BATCH_OUTBOX_DIR: &str = "batch-outbox";
 /// The file that is locked for as long as the shim runs.
 pub const LOCK_FILE: &str = "lock";
 
+/// An empty file that tells the scans of `checkpoint.path` that ranks are being stopped, or have
+/// exited. A file that is closed from then on may be unfinished.
+pub const RANKS_ENDING_FILE: &str = "ranks-ending";
+
 /// The shim's standard error.
 pub const LOG_FILE: &str = "shim.log";
 

@@ -262,3 +262,21 @@ fn a_resumed_job_has_all_of_its_numbered_saves() {
     let logs = cluster.yard(&["logs", &job]).run_ok().stdout;
     assert_eq!(logs, "out/0/model.pkl out/1/model.pkl out/2/model.pkl out/3/model.pkl\n");
 }
+
+#[test]
+fn a_save_in_place_that_a_stop_interrupts_is_not_resumed() {
+    let cluster = Cluster::start(1);
+    // The writer is stopped first, and its parent exits after the files have become quiet.
+    let script = r#"if [ $YARD_ATTEMPT = 2 ]; then tr -d '\0' < out/w; exit; fi
+        mkdir out; printf '\0oldold' > out/w
+        until [ -e $YARD_CHECKPOINT_REQUEST ]; do sleep 0.05; done
+        (printf '\0new' >&3; echo writing; exec sleep 1000) 3<>out/w &
+        trap 'kill $!; sleep 3; exit 143' TERM; wait"#;
+    let job = submit(&cluster.home, "checkpoint: {path: out}", script);
+    await_durable_snapshot(&cluster.home, &job, 1);
+    cluster.yard(&["checkpoint", &job]).run_ok();
+    await_true("it writes", || cluster.yard(&["logs", &job]).run().stdout.contains("writing"));
+    cluster.yard(&["requeue", &job]).run_ok();
+    cluster.yard(&["wait", &job]).run_ok();
+    assert_eq!(cluster.yard(&["logs", &job]).run_ok().stdout.trim(), "oldold");
+}

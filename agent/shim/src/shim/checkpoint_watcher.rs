@@ -4,7 +4,7 @@
 //! keeps running: the next attempt scans the directory itself.
 
 use super::run::Shim;
-use super::task::start_with_stdio;
+use super::task::{RunningTask, start_with_stdio};
 use crate::checkpoints::{EXIT_NODES_DISAGREE, FINISH_SIGNAL};
 use crate::launch::{Process, Sandbox};
 use std::fs::File;
@@ -12,7 +12,7 @@ use std::io;
 use std::os::fd::AsFd;
 use yard_agent_base::prepare_error::EXIT_JOB_ERROR;
 use yard_agent_base::process;
-use yard_agent_base::shim_dir::log;
+use yard_agent_base::shim_dir::{RANKS_ENDING_FILE, log};
 use yard_agent_base::task_files::{
     FINDINGS_FILE, open_for_appending, open_for_appending_with_owner,
 };
@@ -68,6 +68,22 @@ impl ScannerState {
 }
 
 impl Shim {
+    /// Creates [`RANKS_ENDING_FILE`] if it is due.
+    pub(super) fn mark_ending_ranks(&self) {
+        let Some(sandbox) = self.sandbox.as_ref().filter(|it| it.launch.snapshots().is_some())
+        else {
+            return;
+        };
+        let is_ending = |task: &RunningTask| {
+            task.has_sent_stop_signal || task.failure.is_some() || self.is_killing
+        };
+        if self.running_task.as_ref().is_some_and(is_ending)
+            || !self.journal.recorded_state.exits.is_empty()
+        {
+            let _ = File::create_new(sandbox.shim_dir.join(RANKS_ENDING_FILE));
+        }
+    }
+
     /// Starts the watcher once the ranks run, if the job needs one on this node.
     pub(super) fn start_checkpoint_watcher_if_due(&mut self) {
         let (Some(sandbox), Some(running_task)) = (&self.sandbox, &self.running_task) else {

@@ -192,6 +192,7 @@ impl Shim {
         }
         // The task may have been waiting only for the processes that got the stop signal.
         self.finish_task_if_done()?;
+        self.mark_ending_ranks();
         self.advance_preparation()?;
         self.advance_kill()?;
         // The kill may just have removed the processes that a prepare step's program left behind.

@@ -32,6 +32,10 @@ pub(super) struct Burst {
     /// Whether `is_between_saves` has ever been set.
     #[n(5)]
     pub(super) has_had_save: bool,
+    /// The files that a scan has found open for writing.
+    #[n(6)]
+    #[cbor(default)]
+    pub(super) opened_files: BTreeSet<String>,
 }
 
 /// The finished writes of one slot.

@@ -16,6 +16,7 @@ use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+use yard_agent_base::shim_dir::RANKS_ENDING_FILE;
 
 /// The directory of the state, in the assignment's checkpoint directory.
 pub(super) const STATE_DIR: &str = ".yard-state";
@@ -56,11 +57,15 @@ pub(super) enum Ranks {
 /// Where an assignment's state is stored.
 pub(super) struct Store {
     pub(super) directory: PathBuf,
+    ranks_ending_file: PathBuf,
 }
 
 impl Store {
     pub(super) fn of(shim_dir: &Path) -> Store {
-        Store { directory: Directories::root_on_node(shim_dir).join(STATE_DIR) }
+        Store {
+            directory: Directories::root_on_node(shim_dir).join(STATE_DIR),
+            ranks_ending_file: shim_dir.join(RANKS_ENDING_FILE),
+        }
     }
 
     /// Whether the restore has finished, so that the ranks can start.
@@ -106,12 +111,13 @@ impl Store {
         if has_exited {
             tracker.keep_open_logs();
         }
-        let scan = compare(tracker, &listing);
-        let files_in_use = files_in_use_at_exit(tracker, &scan, ranks);
-        tracker.record(scan, now_ms);
+        tracker.record(compare(tracker, &listing), now_ms);
         if tracker.may_settle(now_ms, has_exited) {
             let was_restored = tracker.restored.is_some();
-            let checks = self.run_checks(plan, tracker, &listing, &files_in_use);
+            // Until the last scan, it is unknown how the ranks that are ending have exited.
+            let ranks =
+                if !has_exited && self.ranks_ending_file.exists() { Ranks::Killed } else { ranks };
+            let checks = self.run_checks(plan, tracker, &listing, ranks);
             tracker.settle(&checks, now_ms, has_exited);
             if was_restored && tracker.restored.is_none() {
                 let _ = fs::remove_dir_all(self.directory.join(WITNESS_DIR));
@@ -140,7 +146,7 @@ impl Store {
         plan: &Plan,
         tracker: &Tracker,
         listing: &Listing,
-        files_in_use: &BTreeSet<String>,
+        ranks: Ranks,
     ) -> Checks {
         let burst_names = || tracker.burst.iter().flat_map(|burst| &burst.files);
         let is_truncated = |name: &&String| {
@@ -148,7 +154,8 @@ impl Store {
             // A file that has just been deleted shows as a change in the next scan.
             file.is_some_and(|file| {
                 !integrity::is_complete(&file.path()).unwrap_or(true)
-                    || files_in_use.contains(*name) && !integrity::shows_its_end(&file.path())
+                    || may_be_interrupted(tracker, name, ranks)
+                        && !integrity::shows_its_end(&file.path())
             })
         };
         let new_names: Vec<&String> = burst_names().chain(tracker.history.save.keys()).collect();
@@ -161,21 +168,17 @@ impl Store {
     }
 }
 
-/// The files that the ranks may have been writing when they stopped. The exit closes them all.
-fn files_in_use_at_exit(tracker: &Tracker, scan: &Scan, ranks: Ranks) -> BTreeSet<String> {
-    let is_in_use = |file: &&ScannedFile| {
-        let was_open = tracker.files.get(&file.name).is_some_and(|it| it.open_since_ms.is_some());
-        let saved = tracker.history.save.get(&file.name);
-        match ranks {
-            Ranks::Running => false,
-            // A signal handler may exit in the middle of a save, or may itself write new files.
-            Ranks::Exited => {
-                was_open && saved.is_some_and(|it| it.version.inode == file.version.inode)
-            }
-            Ranks::Killed => was_open || file.content.is_binary,
-        }
-    };
-    scan.files.iter().filter(is_in_use).map(|file| file.name.clone()).collect()
+/// Whether the ranks may have stopped while they wrote a file of the burst. Their exit closes it.
+fn may_be_interrupted(tracker: &Tracker, name: &str, ranks: Ranks) -> bool {
+    let (Some(burst), Some(file)) = (&tracker.burst, tracker.files.get(name)) else { return false };
+    let was_open = burst.opened_files.contains(name);
+    let saved = tracker.history.save.get(name);
+    match ranks {
+        Ranks::Running => false,
+        // A signal handler may exit in the middle of a save, or may itself write new files.
+        Ranks::Exited => was_open && saved.is_some_and(|it| it.version.inode == file.version.inode),
+        Ranks::Killed => was_open || file.content.is_binary,
+    }
 }
 
 /// Whether this node captures a file: the job wrote it here, or it was restored from this node's

@@ -430,6 +430,7 @@ impl Tracker {
             if !is_open && append_count == 0 {
                 burst.record_write(&name, version.modified_ns);
             }
+            burst.opened_files.extend(is_open.then(|| name.clone()));
             burst.files.insert(name);
         }
     }

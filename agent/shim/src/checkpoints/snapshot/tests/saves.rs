@@ -2,6 +2,7 @@
 
 use super::*;
 use Evidence::{Declared, Partial, Repeated, Unconfirmed};
+use yard_agent_base::shim_dir::RANKS_ENDING_FILE;
 
 const PAIR: [&str; 2] = ["out/model", "out/optimizer"];
 
@@ -85,6 +86,9 @@ fn a_save_in_place_that_the_exit_interrupts_gets_no_snapshot() {
         node.write_to(&file, b"\x002");
         node.wait(SCAN_INTERVAL_MS);
         drop(file);
+        // Other ranks may take long to exit.
+        File::create(node.directory.path().join(RANKS_ENDING_FILE)).unwrap();
+        node.wait(SETTLE_MS);
         node.stop(ranks);
         assert_eq!(node.resumed().read("out/array"), "11", "{ranks:?}");
     }
