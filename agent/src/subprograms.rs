@@ -60,7 +60,7 @@ fn run(subprogram: Subprogram) -> ExitCode {
         Subprogram::MountVolume { time_limit_s } => mounts::volume_main(time_limit_s),
         Subprogram::MpiWatch { kind, library } => shim::mpi_watch_main(kind, library),
         Subprogram::NetworkCheck { node_rank, table } => network_check::main(node_rank, &table),
-        Subprogram::Pack { account } => code::pack_main(&account),
+        Subprogram::Pack { account, directory } => code::pack_main(&account, directory),
         Subprogram::PmixServer { library } => pmix::main(&library),
         Subprogram::PrefetchPackages { directory } => shim::prefetch_packages_main(&directory),
         Subprogram::PythonPackages => packages::python_packages_main(),

@@ -60,8 +60,8 @@ pub enum Subprogram {
     MpiWatch { kind: MpiKind, library: Option<PathBuf> },
     /// Checks that the node at `node_rank` can reach all nodes in the file `table`.
     NetworkCheck { node_rank: usize, table: PathBuf },
-    /// Prints the archive of each directory that its input names.
-    Pack { account: String },
+    /// Prints the archive of `directory`, or else of each directory that its input names.
+    Pack { account: String, directory: Option<PathBuf> },
     /// Serves PMIx with this `library`.
     PmixServer { library: PathBuf },
     /// Installs the packages of the assignment in a spare's `directory`.
@@ -137,7 +137,7 @@ impl Subprogram {
             Self::NetworkCheck { node_rank, table } => {
                 line(&[&"network-check", &node_rank.to_string(), table], NONE)
             }
-            Self::Pack { account } => line(&[&"pack", account], NONE),
+            Self::Pack { account, directory } => line(&[&"pack", account], directory),
             Self::PmixServer { library } => line(&[&"pmix-server", library], NONE),
             Self::PrefetchPackages { directory } => line(&[&"prefetch-packages", directory], NONE),
             Self::PythonPackages => line(&[&"python-packages"], NONE),
@@ -205,7 +205,10 @@ impl Subprogram {
             ["network-check", node_rank, _] => {
                 Self::NetworkCheck { node_rank: node_rank.parse().ok()?, table: path(2) }
             }
-            ["pack", account] => Self::Pack { account: account.into() },
+            ["pack", account] => Self::Pack { account: account.into(), directory: None },
+            ["pack", account, _] | ["pack", account, _, "evacuate", ..] => {
+                Self::Pack { account: account.into(), directory: Some(path(2)) }
+            }
             ["pmix-server", _] => Self::PmixServer { library: path(1) },
             ["prefetch-packages", _] => Self::PrefetchPackages { directory: path(1) },
             ["python-packages"] => Self::PythonPackages,
@@ -250,7 +253,7 @@ mod tests {
         let others = "bind-volumes|checkpoint-files restore /s|checkpoint-files restore /s ann|\
             checkpoint-files resume|checkpoint-files watch|copy-inputs|copy-public-inputs|\
             deliver /d 1/a n1|find-inputs|flush-results ann /a /b|image-root|keep-stacks|\
-            mpi-watch mpich|mpi-watch openmpi /l|network-check 3 /t|pmix-server /l|\
+            mpi-watch mpich|mpi-watch openmpi /l|network-check 3 /t|pmix-server /l|pack ann|\
             python-packages|read-metrics baseline|read-metrics follow|secret-files /d a b|\
             unpack /d";
         for text in ["pack ann /d evacuate", "pack ann /d evacuate chunks"] {

@@ -3,7 +3,8 @@
 //!
 //! - `yard unpack` runs as the job's user, and reads the bundle from standard input.
 //! - `yard pack` switches to the job's user, and reads paths that each end with a NUL byte. For
-//!   each, it prints the length of the bundle as a big-endian `u64`, and then the bundle.
+//!   each, it prints the length of the bundle as a big-endian `u64`, and then the bundle. For a
+//!   directory on its command line, it prints only the bundle.
 
 use std::error::Error;
 use std::ffi::OsString;
@@ -35,11 +36,17 @@ fn unpack_stdin_to(directory: &Path) -> Result<(), Box<dyn Error>> {
 
 /// Runs `yard pack`.
 #[must_use]
-pub fn pack_main(account: &str) -> ExitCode {
-    print_error_and_get_exit_code("the directory cannot be read", pack_to_stdout(account))
+pub fn pack_main(account: &str, directory: Option<PathBuf>) -> ExitCode {
+    print_error_and_get_exit_code(
+        "the directory cannot be read",
+        pack_to_stdout(account, directory),
+    )
 }
 
-fn pack_to_stdout(account_argument: &str) -> Result<(), Box<dyn Error>> {
+fn pack_to_stdout(
+    account_argument: &str,
+    only_directory: Option<PathBuf>,
+) -> Result<(), Box<dyn Error>> {
     if let Some(identity) = resolve_account_argument(account_argument)? {
         become_user(&identity)?;
     }
@@ -47,18 +54,23 @@ fn pack_to_stdout(account_argument: &str) -> Result<(), Box<dyn Error>> {
     // The default size of a pipe would wake the agent 16 times as often.
     let _ = rustix::pipe::fcntl_setpipe_size(&stdout, 1 << 20);
     let mut stdout = BufWriter::new(stdout);
-    for path in io::stdin().lock().split(0) {
-        let directory = PathBuf::from(OsString::from_vec(path?));
+    let mut pack = |directory: PathBuf, has_length: bool| -> Result<(), Box<dyn Error>> {
         let archive = DirectoryArchive::scan(&directory, ScanMode::Output, &|_, _| {})?;
-        let content_bytes: u64 = archive.segments().iter().map(|segment| segment.len).sum();
-        stdout.write_all(&(archive.prefix().len() as u64 + content_bytes).to_be_bytes())?;
+        if has_length {
+            let content_bytes: u64 = archive.segments().iter().map(|segment| segment.len).sum();
+            stdout.write_all(&(archive.prefix().len() as u64 + content_bytes).to_be_bytes())?;
+        }
         stdout.write_all(archive.prefix())?;
         for position in 0..archive.segments().len() {
             stdout.write_all(&archive.read_segment(position)?)?;
         }
-        stdout.flush()?;
+        Ok(stdout.flush()?)
+    };
+    if let Some(directory) = only_directory {
+        return pack(directory, /* has_length */ false);
     }
-    Ok(())
+    let mut paths = io::stdin().lock().split(0);
+    paths.try_for_each(|path| pack(OsString::from_vec(path?).into(), /* has_length */ true))
 }
 
 /// Prints an error, if any, after `context`, and returns the exit code.

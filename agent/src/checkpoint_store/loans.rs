@@ -24,8 +24,8 @@ use yard_runtime::digest::{Hash, hex};
 
 /// How often the loans are reviewed while no writer waits.
 const REVIEW_INTERVAL: Duration = Duration::from_millis(500);
-/// If nothing reads the only copy on a node for this long, plus as much per GiB, no replica is being
-/// made. A replica is flushed after its last read.
+/// If nothing reads the only copy on a node for this long, plus as much per GiB, no replica is
+/// being made. A replica is flushed after its last read.
 const IDLE_TIME_MAX: Duration = Duration::from_secs(10);
 
 /// The loans of a node.

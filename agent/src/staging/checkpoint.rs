@@ -193,8 +193,10 @@ async fn survey_after_exit(staged: &StagedAssignment, directory: &CheckpointDire
 /// The request for the last scan. A shell reports a signal as a code above 128.
 fn finish_request(staged: &StagedAssignment) -> SnapshotRequest {
     let record = RecordedState::read(&staged.shim_dir.join(RECORD_FILE)).unwrap_or_default();
-    let cause = record.exits.last().map(|exit| exit.cause);
-    SnapshotRequest::Finish { were_killed: !matches!(cause, Some(ExitCause::Exited(..=128))) }
+    match record.exits.last().map(|exit| exit.cause) {
+        Some(ExitCause::Exited(..=128)) => SnapshotRequest::Finish,
+        _ => SnapshotRequest::FinishAfterKill,
+    }
 }
 
 fn directory_of(staged: &StagedAssignment) -> io::Result<CheckpointDirectory> {

@@ -156,6 +156,7 @@ pub struct CaptureInput {
     /// Whether large files are hashed in chunks.
     pub uses_chunks: bool,
     /// Whether large files may be [`super::borrowed`] instead of being copied.
+    #[serde(default)]
     pub may_borrow: bool,
     /// How many shared archives the part may have.
     pub shared_count_max: usize,

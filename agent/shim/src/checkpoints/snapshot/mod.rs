@@ -87,14 +87,14 @@ pub enum SnapshotRequest {
         /// Whether large files are hashed in chunks.
         uses_chunks: bool,
         /// Whether large files may be [`super::borrowed`] instead of being copied.
+        #[serde(default)]
         may_borrow: bool,
     },
     /// Scans once more after the ranks have exited, and keeps the files for a capture although the
     /// outputs are moved away. The response is [`News`].
-    Finish {
-        /// Whether a signal has ended the ranks.
-        were_killed: bool,
-    },
+    Finish,
+    /// Like `Finish`, if a signal has ended the ranks.
+    FinishAfterKill,
 }
 
 /// What the agent must report.
@@ -161,8 +161,11 @@ pub(super) fn serve(
             serde_json::to_value(watch(shim_dir, &store, known_sequence)?)?
         }
         // The ranks have never started.
-        SnapshotRequest::Finish { .. } if !store.exists() => serde_json::to_value(News::default())?,
-        SnapshotRequest::Finish { were_killed } => {
+        SnapshotRequest::Finish | SnapshotRequest::FinishAfterKill if !store.exists() => {
+            serde_json::to_value(News::default())?
+        }
+        SnapshotRequest::Finish | SnapshotRequest::FinishAfterKill => {
+            let were_killed = matches!(request, SnapshotRequest::FinishAfterKill);
             let ranks = if were_killed { Ranks::Killed } else { Ranks::Exited };
             serde_json::to_value(finish(&Plan::read(shim_dir)?, &store, ranks, boot_clock_ms())?)?
         }

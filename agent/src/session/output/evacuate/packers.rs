@@ -34,7 +34,7 @@ impl Packers {
         let mut child = match idle {
             Some((_, child)) => child,
             None => {
-                let request = Subprogram::Pack { account: account.clone() };
+                let request = Subprogram::Pack { account: account.clone(), directory: None };
                 let mut command = Command::from(request.command(executable));
                 command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
                 command.kill_on_drop(true).spawn()?
