@@ -94,7 +94,8 @@ levels! { replay {
     32 VERIFIED_RESULTS "0.27.0" "Nodes report all of their subnets, and get no jobs while their \
         control stream is broken. A job fails if a part of its command, a write or a scored item \
         does. A retry of an array has all of its tasks. Named data. Attempts free their resources \
-        while their outputs are copied, and a job with stored files stays until it is removed.",
+        while their outputs are copied, and a job with stored files stays until it is removed. A \
+        job whose checkpoints do not load fails instead of starting over.",
 }
 
 /// The highest feature level that this version supports.

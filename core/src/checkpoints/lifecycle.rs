@@ -78,7 +78,7 @@ impl TaskCheckpoints {
         };
         let preferred = || available().filter(|checkpoint| checkpoint.skip_reason().is_none());
         let Some(newest) = preferred().next() else {
-            return available().find(|checkpoint| checkpoint.is_last_resort());
+            return available().find(|checkpoint| checkpoint.is_last_resort(state));
         };
         let bypassed = preferred()
             .filter(|checkpoint| checkpoint.was_bypassed && checkpoint.step() > newest.step());

@@ -10,6 +10,7 @@ use super::{
     Archive, CurrentAttempt, ManagedCheckpoint, PartEvent, PartId, ReportedCheckpoint,
     SharedArchive, TaskCheckpoints,
 };
+use crate::feature;
 use crate::limits::CHECKPOINT_URI_BYTES_MAX;
 use crate::state::State;
 use minicbor::{Decode, Encode};
@@ -276,7 +277,9 @@ pub(super) fn try_complete(
     };
     let has_succeeded =
         checkpoint.is_after_exit && allocation.final_cause(state.feature_level).is_success();
-    let evidence = if has_succeeded { Evidence::Declared } else { combined_evidence(&saves) };
+    let compares_counts = state.feature_level >= feature::VERIFIED_RESULTS;
+    let evidence =
+        if has_succeeded { Evidence::Declared } else { combined_evidence(&saves, compares_counts) };
     if evidence == Evidence::Partial && age_ms < SAVE_PAUSE_MS_MAX && !have_ranks_exited {
         return false;
     }
@@ -298,7 +301,7 @@ pub(super) fn try_complete(
 
 /// The evidence that the newest saves of all nodes, in the order of their positions, are one
 /// finished save.
-fn combined_evidence(saves: &[NodeSave]) -> Evidence {
+fn combined_evidence(saves: &[NodeSave], compares_counts: bool) -> Evidence {
     let Some(newest) = saves.iter().min_by_key(|save| save.age_ms) else {
         return Evidence::Partial;
     };
@@ -306,7 +309,13 @@ fn combined_evidence(saves: &[NodeSave]) -> Evidence {
     // even older save evidently takes no part in each save.
     let interval_ms = newest.interval_ms.unwrap_or(u64::MAX).max(1);
     let saves_behind = |save: &NodeSave| {
-        (save.age_ms - newest.age_ms).saturating_add(interval_ms / 2) / interval_ms
+        let lag_ms = save.age_ms - newest.age_ms;
+        // About half an interval may be this node's lead or its lag. Counts decide only then, since
+        // they differ for good once a node has saved alone.
+        if compares_counts && (interval_ms / 4..interval_ms / 4 * 3).contains(&lag_ms) {
+            return u64::from(save.save_count < newest.save_count);
+        }
+        lag_ms.saturating_add(interval_ms / 2) / interval_ms
     };
     let current_saves = || saves.iter().filter(|save| saves_behind(save) == 0);
     let is_declared = current_saves().any(|save| save.evidence == Evidence::Declared);
@@ -326,6 +335,10 @@ fn combined_evidence(saves: &[NodeSave]) -> Evidence {
 mod tests {
     use super::Evidence::{Declared, Partial, Repeated, Unconfirmed};
     use super::*;
+
+    fn combined_evidence(saves: &[NodeSave]) -> Evidence {
+        super::combined_evidence(saves, /* compares_counts */ true)
+    }
 
     fn save(evidence: Evidence, age_s: u64) -> NodeSave {
         NodeSave {
@@ -347,6 +360,13 @@ mod tests {
             let saves = [save(Repeated, 2), save(Repeated, other_age_s)];
             assert_eq!(combined_evidence(&saves), expected, "{other_age_s}");
         }
+    }
+
+    #[test]
+    fn a_node_that_lags_by_more_than_half_the_interval_is_awaited() {
+        let previous = NodeSave { save_count: 1, ..save(Repeated, 42) };
+        assert_eq!(combined_evidence(&[save(Repeated, 2), previous]), Partial);
+        assert_eq!(combined_evidence(&[save(Repeated, 62), save(Repeated, 2)]), Repeated);
     }
 
     #[test]

@@ -57,11 +57,13 @@ impl ManagedCheckpoint {
 
     /// Whether a skipped checkpoint is still better than starting from the beginning. If a finished
     /// save fails to load, the job is at fault, and must fail rather than discard its training.
-    pub(super) fn is_last_resort(&self) -> bool {
+    pub(super) fn is_last_resort(&self, state: &State) -> bool {
         let Some(facts) = self.snapshot_facts() else { return self.is_resumable() };
         match facts.evidence {
             Evidence::Partial => false,
-            Evidence::Unconfirmed => facts.save_count > 1,
+            Evidence::Unconfirmed => {
+                facts.save_count > 1 || state.feature_level >= feature::VERIFIED_RESULTS
+            }
             Evidence::Repeated | Evidence::Declared => true,
         }
     }
@@ -119,7 +121,7 @@ impl TaskCheckpoints {
         let has_other = untried.any(|other| {
             other.is_resumable() && other.skip_reason().is_none() && other.is_available(state)
         });
-        let may_start_over = !self.checkpoints.iter().any(ManagedCheckpoint::is_last_resort);
+        let may_start_over = !self.checkpoints.iter().any(|other| other.is_last_resort(state));
         let has_fallen_back = self
             .checkpoints
             .iter()

@@ -201,7 +201,8 @@ fn problem_and_fix(
         ),
         CheckpointProblem::FailsToLoad => (
             format!("an attempt failed while loading {name}, or before its first save"),
-            "Check the logs of that attempt, and the arguments with which it resumed",
+            "Check the logs of that attempt, and the arguments with which it resumed. To continue \
+             a failed job with others, run `yard retry JOB --set checkpoint.resume_args=ARGUMENTS`",
         ),
         CheckpointProblem::Partial => (
             format!("{name} is partial: a usual file is missing or truncated"),

@@ -160,20 +160,14 @@ fn a_snapshot_that_fails_twice_gives_way_to_the_previous_one_without_using_a_ret
 }
 
 #[test]
-fn an_unconfirmed_first_save_that_fails_twice_gives_way_to_the_beginning() {
+fn a_job_whose_only_save_does_not_load_fails_and_keeps_it() {
     let mut training = Training::with_snapshots(&[A]);
     training.snapshot(save(Unconfirmed, 1));
     training.restart();
     training.end_attempt(ERROR);
-    training.start_attempt(&[A]);
-    training.end_attempt(ERROR);
-    let plan = training.start_attempt(&[A]);
-    assert_eq!(
-        (resume_number(&plan), plan.skipped_step),
-        (None, Some((1, SkipReason::FailsToLoad)))
-    );
-    training.end_attempt(ERROR);
     assert_eq!(training.phase(), TaskPhase::Failed);
+    let for_retry = training.record().best_available(&training.cluster.state);
+    assert_eq!(for_retry.and_then(ManagedCheckpoint::step), Some(1));
 }
 
 #[test]
