@@ -15,7 +15,6 @@ const KNOWN_CYCLES: &[(&str, &str)] = &[
     ("cli", "backup daemon install"),
     ("cli/slurm", "commands job options status step submit"),
     ("client/present", "csv json output view"),
-    ("client/sdk", "checkpoint_advice draft"),
     ("client/sdk", "cluster credential"),
     ("common", "gpu limits"),
     (

@@ -2,12 +2,11 @@
 
 use crate::code::CodeBundle;
 use crate::draft::PreparedJob;
-use crate::error::Error;
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use yard_common::spec::JobSpec;
-use yard_common::spec::policy::{Checkpoint, CheckpointFormat};
+use yard_common::spec::policy::Checkpoint;
 use yard_common::spec::run::Command;
 
 /// The extensions of scripts and of configuration files, which may name the checkpoint directory.
@@ -57,20 +56,6 @@ pub(crate) fn warnings(prepared: &PreparedJob, bundle: Option<&CodeBundle>) -> V
         warnings.extend(best_model_warning(&named_texts.chain([spec_text]).collect::<String>()));
     }
     warnings
-}
-
-/// Refuses a format or the mode `published` in the short form `checkpoint: VALUE`, as in
-/// `checkpoint: huggingface`. That form sets the directory, which is not what the user means.
-pub(crate) fn check_short_form(value: &str) -> Result<(), Error> {
-    let key = match value {
-        "published" => "mode",
-        _ if value.parse::<CheckpointFormat>().is_ok() => "format",
-        _ => return Ok(()),
-    };
-    Err(Error::invalid(
-        format!("checkpoint: {value} is a {key}, but a single value is read as checkpoint.dir"),
-        format!("write checkpoint: {{{key}: {value}}}"),
-    ))
 }
 
 /// The warning for a Hugging Face Trainer whose ranks all load a checkpoint that only one node has.
@@ -153,14 +138,6 @@ fn read_source(path: &Path) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn a_setting_in_place_of_the_directory_is_refused() {
-        for setting in ["huggingface", "published", "step-*.pt"] {
-            assert!(check_short_form(setting).is_err(), "{setting}");
-        }
-        assert!(check_short_form("/share/lightning").is_ok());
-    }
 
     #[test]
     fn loading_the_best_model_needs_a_copy_on_each_node() {

@@ -284,7 +284,6 @@ impl UncheckedJob {
     /// Applies the context of the submission: makes the job's relative paths absolute, converts a
     /// local `not_before` time to UTC, and records the directory in which the job starts.
     fn apply_submit_context(mut self, context: SubmitContext) -> Result<UncheckedJob, Error> {
-        self.draft.text("checkpoint").map_or(Ok(()), crate::checkpoint_advice::check_short_form)?;
         self.resolve_local_start_time()?;
         let is_inherited = |umask: &u32| *umask != DEFAULT_UMASK && !self.draft.has("umask");
         if let Some(umask) = context.umask.filter(is_inherited) {
@@ -476,6 +475,10 @@ impl UncheckedJob {
             }
             result => result?,
         };
+        if implies_checkpoint(&spec) && !draft.has("checkpoint") {
+            draft.set("checkpoint", "true", "auto_resume");
+            spec = self.validate_draft(&draft)?;
+        }
         let inherited = inherit::select_variables(&spec.inherit_env, &self.context.variables);
         let code_root = self.code_root(&spec)?;
         if let Some(words) = self.uploaded_script_command(&spec, code_root.as_deref()) {
@@ -573,6 +576,15 @@ impl UncheckedJob {
     fn invalid_job_error(&self, problems: &Problems) -> Error {
         invalid_job_error(problems, display_file_name(&self.file_name), self.file_text.as_deref())
     }
+}
+
+/// Whether a job asks to be resumed, and runs in its own copy of the user's code. A scoring job
+/// records its progress itself.
+fn implies_checkpoint(spec: &JobSpec) -> bool {
+    spec.auto_resume == Some(true)
+        && spec.code.as_ref().is_some_and(|code| code.as_str() != IN_MEMORY_CODE)
+        && spec.workdir.as_ref().is_none_or(|workdir| !workdir.as_str().starts_with('/'))
+        && spec.batch.is_none()
 }
 
 /// Replaces a leading `~` with the user's home directory. The result is owned only in that case.

@@ -434,6 +434,12 @@ impl Draft {
         if path.starts_with("outputs.") {
             self.expand_outputs_short_form();
         }
+        if path.starts_with("checkpoint.")
+            && let Value::Map(entries) = &mut self.root.value
+            && let Some((_, short)) = entries.iter_mut().find(|(key, _)| key.text == "checkpoint")
+        {
+            *short = super::policy::expand_checkpoint(short);
+        }
         if path.starts_with("python.") {
             self.expand_short_form("python", "file");
         }

@@ -155,8 +155,9 @@ record! {
         metrics: Option<Metrics> = None,
         /// External experiment tracker in which all attempts of a task continue one run.
         tracker: Option<Tracker> = None,
-        /// Where the job stores checkpoints, and how they are requested. A single path is short for
-        /// `checkpoint.dir`.
+        /// Where the job stores checkpoints, and how they are requested. `true` preserves the
+        /// working directory, and is the default with `code` and `auto_resume`. A relative path is
+        /// short for `checkpoint.path`, and an absolute one for `checkpoint.dir`.
         checkpoint: Option<Checkpoint> = None,
         /// What happens to ranks on an unreachable node. A single value is short for
         /// `isolation.class`.

@@ -215,6 +215,7 @@ impl JobSpec {
         }
         if let Some(checkpoint) = &mut fields.checkpoint {
             checkpoint.keep_for = None;
+            checkpoint.keep = None;
         }
         fields.outputs.1.clear();
         let mut json = fields.write_record(JsonDetail::NonDefaultFields);

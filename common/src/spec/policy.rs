@@ -2,18 +2,20 @@
 //! stopping, stall detection and notifications.
 //!
 //! `keyword_enum!` declares an enum of keywords, and `record!` a mapping of the job file. A record
-//! may have a *short form*, in which a scalar stands for one field: `checkpoint: /a` means
-//! `checkpoint: {dir: /a}`. With the option `reads "dir"`, the short form is accepted; with
-//! `short "dir"`, it is also written. The option `manual` omits the `SpecValue` implementation, and
-//! `check f` validates with the function `f`. A `Node` is a YAML node, and a `Walk` is a traversal
-//! of those nodes that collects problems.
+//! may have a *short form*, in which a scalar stands for one field: `stop: 1m` means
+//! `stop: {grace: 1m}`. With the option `reads "grace"`, the short form is accepted; with
+//! `short "grace"`, it is also written. The option `manual` omits the `SpecValue` implementation,
+//! and `check f` validates with the function `f`. A `Node` is a YAML node, and a `Walk` is a
+//! traversal of those nodes that collects problems.
 
 mod checkpoint_format;
 mod checkpoint_path;
+mod checkpoint_short_form;
 
 pub use checkpoint_format::{CheckpointFormat, StepPattern};
 #[doc(hidden)]
 pub use checkpoint_path::expand_resume_argument;
+pub(crate) use checkpoint_short_form::expand as expand_checkpoint;
 
 use super::declare::{keyword_enum, record};
 use super::json::Json;
@@ -238,7 +240,7 @@ keyword_enum! {
 
 record! {
     /// Where checkpoints are stored, and how they are requested.
-    pub struct Checkpoint reads "dir" check check_checkpoint {
+    pub struct Checkpoint manual check check_checkpoint {
         /// Directories or files to which the script saves, in its copy of the code or image. The
         /// cluster takes a snapshot after each save, and restores it before the next attempt.
         path: Vec<AnyPath> = Vec::new(),
@@ -246,8 +248,9 @@ record! {
         /// `--init_from=resume`. `$YARD_RESUME_FROM` in them stands for the newest checkpoint,
         /// and `$YARD_RESUME_STEP` for its step.
         resume_args: Vec<Text> = Vec::new(),
-        /// How many numbered saves, such as `step-100`, a snapshot of `path` includes in addition
-        /// to the best one. Defaults to all. A declared output is always complete.
+        /// How many numbered saves, such as `step-100`, a copy includes in addition to the best
+        /// one. Only without `dir`. Defaults to all, or to 1 in `published` mode. A declared output
+        /// is always complete.
         keep: Option<Count<1, 1_000_000>> = None,
         /// Checkpoint directory, on storage that all nodes share. Without it, the cluster copies
         /// the checkpoints from each node's own disk.

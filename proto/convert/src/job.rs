@@ -82,6 +82,7 @@ pub fn job_to_proto(state: &State, id: JobId, job: &Job) -> v1::Job {
         // `cut_off_ms` is how long ranks keep running on a partitioned node.
         cut_off_ms: state.partition_survival_ms(compiled, job.queue),
         checkpoint: crate::checkpoint::latest_checkpoint(job),
+        has_checkpoints: compiled.checkpoint.is_some(),
         image_digests: image_digests(job),
         ..v1::Job::default()
     };

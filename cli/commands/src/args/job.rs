@@ -106,6 +106,10 @@ pub struct FieldFlags {
     /// a path under the working directory; repeatable
     #[arg(long, value_name = "OUTPUT", value_delimiter = ',')]
     pub outputs: Vec<String>,
+    /// Preserve the working directory, or PATH in it, so that the job resumes after a failure
+    #[arg(long, value_name = "PATH", num_args = 0..=1)]
+    #[arg(require_equals = true, default_missing_value = ".")]
+    pub checkpoint: Option<String>,
     /// Read NAME[@VERSION][/PATH] from `yard data put` as the directory `$YARD_INPUT_<ID>`; the
     /// default ID is the name; repeatable
     #[arg(long, value_name = "[ID=]NAME")]
@@ -150,6 +154,9 @@ impl JobSourceArgs {
         } = self.clone();
         if fields.preemptible {
             field_overrides.insert(0, "preemptible=true".into());
+        }
+        if let Some(path) = &fields.checkpoint {
+            field_overrides.insert(0, format!("checkpoint.path={path}"));
         }
         if fields.spot || fields.no_spot {
             field_overrides.insert(0, format!("spot={}", fields.spot));

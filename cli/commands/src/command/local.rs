@@ -211,7 +211,10 @@ nodes: 1
 resources: { cpus: 1, memory: 512MiB }     # of each node; gpus: h100:8 adds GPUs
 command: echo \"hello from rank $YARD_RANK of $YARD_WORLD_SIZE on $YARD_NODE_NAME\"
 time_limit: 10m
+code: .                                    # run in a copy of this directory
+checkpoint: true                           # after a failure, resume with the files that it saved
 auto_resume: true                          # restart after hangs and transient errors
+# outputs: { model: { path: out } }        # results to store, for `yard files get`
 # image: python:3.12                       # a container image as its file system
 ";
 

@@ -107,6 +107,8 @@ pub struct Job {
     pub hang: Option<super::Hang>,
     /// How often `auto_resume` has restarted the job's tasks.
     pub resume_count: u32,
+    /// Whether the job sets `checkpoint`, so that a restart continues its training.
+    pub has_checkpoints: bool,
     /// The last checkpoint.
     pub checkpoint: Option<Checkpoint>,
     /// The digests to which the job's image was pinned.
@@ -161,6 +163,7 @@ impl From<&v1::Job> for Job {
             hung_attempts: job.hung_attempts,
             hang: job.hang.as_ref().map(Into::into),
             resume_count: job.resume_count,
+            has_checkpoints: job.has_checkpoints,
             checkpoint: job.checkpoint.as_ref().map(Checkpoint::from),
             image_digests: convert_all(&job.image_digests),
         }

@@ -42,6 +42,7 @@ pub fn listing(jobs: &[v1::Job], now: &v1::Stamp) -> Listing {
         column("WORKSPACE").wide(),
         column("TASKS").wide(),
         column("ON").wide(),
+        column("CKPT").right(),
     ];
     Listing { kind: "Job", columns, rows: jobs.iter().map(|job| row(job, now)).collect() }
 }
@@ -64,6 +65,7 @@ pub fn row(job: &v1::Job, now: &v1::Stamp) -> Row {
         job.workspace.clone(),
         if job.is_array { describe_task_counts(job) } else { NONE.into() },
         nodes_cell(job),
+        if job.has_checkpoints { "yes" } else { NONE }.into(),
     ];
     let mut tones = vec![(STATE_COLUMN, state_tone(job.state))];
     let is_hung_or_stalled = is_stalled(job);
@@ -486,6 +488,7 @@ pub(crate) mod tests {
             deadline_cluster_ms: Some(10_000_000),
             nodes_held: vec!["n1".into(), "n2".into()],
             nodes_held_count: 4,
+            has_checkpoints: true,
             ..v1::Job::default()
         }
     }
@@ -511,9 +514,9 @@ pub(crate) mod tests {
             &listing(&[sample_job(), queued_job], &sample_now()).render(Format::Table),
         );
         let expected = "\
- ID  NAME      STATE    REASON/CAUSE   QUEUE    PRIO  NODESxGPU  TRY    AGE  LEFT
-812  llama-ft  Running  -              gpu         0        4x8    2  46m40s  2h
-  7  a         Queued   Unsatisfiable  default    -5          1    -      -     -
+ ID  NAME      STATE    REASON/CAUSE   QUEUE    PRIO  NODESxGPU  TRY    AGE  LEFT  CKPT
+812  llama-ft  Running  -              gpu         0        4x8    2  46m40s  2h  yes
+  7  a         Queued   Unsatisfiable  default    -5          1    -      -     -  -
 ";
         let collapse_spaces = |text: &str| {
             let lines =

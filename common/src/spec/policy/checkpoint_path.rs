@@ -45,10 +45,10 @@ pub(super) fn check(checkpoint: &Checkpoint, map: &MapView<'_>, walk: &mut Walk)
             "remove checkpoint.mode",
         ),
         (
-            checkpoint.keep.is_some() && !is_given(map),
+            checkpoint.keep.is_some() && !checkpoint.is_managed(),
             "keep",
-            "keep applies only to the snapshots of path",
-            "set path to the directory in which the script saves, or remove keep",
+            "keep limits the cluster's copies, but the checkpoints are in dir",
+            "remove keep, and let the script delete its old saves",
         ),
         (
             !checkpoint.resume_args.is_empty() && checkpoint.resume_flag.is_some(),

@@ -159,7 +159,7 @@ def _outlives_the_job(checkpoint: object) -> bool:
     """Whether a later job would get the same checkpoint directories."""
     if isinstance(checkpoint, Mapping):
         return "dir" in checkpoint and checkpoint.get("mode") != "published"
-    return bool(checkpoint)
+    return str(checkpoint).startswith("/")
 
 
 def _submit(

@@ -686,7 +686,7 @@ fn resume_without_checkpoint_warning(spec: &JobSpec) -> Option<Warning> {
     let fix = if spec.launch == Launch::Steps && spec.code.is_none() {
         "set checkpoint.dir to the directory in which the program saves, and checkpoint.format"
     } else {
-        "set checkpoint.path to the directory in which the program saves"
+        "set checkpoint: true, in a job with code"
     };
     Some(Warning { field: "auto_resume".into(), message: message.into(), fix: fix.into() })
 }

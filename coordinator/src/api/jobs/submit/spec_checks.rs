@@ -5,6 +5,7 @@ use crate::api::shared::refusal::Refusal;
 use yard_common::id::FeatureLevel;
 use yard_common::spec::JobSpec;
 use yard_common::spec::confidential::HIDDEN;
+use yard_common::spec::policy::Checkpoint;
 use yard_common::spec::storage::Output;
 use yard_core::feature;
 
@@ -26,10 +27,12 @@ pub(super) fn check_newest_fields_are_supported(
     level: FeatureLevel,
 ) -> Result<(), Refusal> {
     let allows_failed_items = spec.batch.as_ref().is_some_and(|it| it.max_failed_items.get() > 0);
+    let keeps_without_path = |it: &Checkpoint| it.keep.is_some() && !it.has_snapshots();
     let fields = [
         ("inputs.*.data", spec.inputs.values().any(|input| input.data.is_some())),
         ("outputs.*.keep", spec.outputs.0.keys().any(|id| spec.outputs.keep(id).is_some())),
         ("checkpoint.keep_for", spec.checkpoint.as_ref().is_some_and(|it| it.keep_for.is_some())),
+        ("checkpoint.keep", spec.checkpoint.as_ref().is_some_and(keeps_without_path)),
         ("skip_checks", !spec.skip_checks.is_empty()),
         ("retry_of", spec.retry_of.is_some()),
         ("batch.max_failed_items", allows_failed_items),
