@@ -66,6 +66,9 @@ pub const JOB_INPUT_NOTES_FILE: &str = "job-input-notes";
 
 /// The directory to which a job with managed checkpoints saves. The job's user owns it.
 pub const MANAGED_CHECKPOINT_DIR: &str = "checkpoint-dir";
+/// The directory for the state of captures, unless the job has `checkpoint.path`. The job's user
+/// owns it. A script may refuse or misread a hidden entry in its checkpoint directory.
+pub const CAPTURE_STATE_DIR: &str = "capture-state";
 
 /// The directory of the pipes and dumps of PyTorch's flight recorder. The job's user owns it.
 pub const FLIGHT_RECORDER_DIR: &str = "flight-recorder";

@@ -17,6 +17,8 @@ pub(crate) struct CaptureDestination<'a> {
     pub(crate) may_share: bool,
     /// Whether they may be borrowed instead of being copied.
     pub(crate) may_borrow: bool,
+    /// The shared archives that the node has, and that need not be written again.
+    pub(crate) reusable_hashes: &'a [Hash],
 }
 
 /// The result of one try to capture a part.
@@ -47,7 +49,7 @@ pub(crate) async fn try_capture(
     let committed_at = SystemTime::UNIX_EPOCH + Duration::from_millis(committed_wall_ms + 1);
     let own_report = report.filter(|_| request.is_reporter);
     let accepted_at = own_report.and_then(|report| directory.report_accepted_at(report.step));
-    let CaptureDestination { archives, may_share, may_borrow } = destination;
+    let CaptureDestination { archives, may_share, may_borrow, reusable_hashes } = destination;
     // All agents that can verify chunks can also restore shared archives.
     let shared_count_max = if may_share && directory.uses_chunks() {
         SharedArchive::count_max(directory.node_count())
@@ -67,6 +69,7 @@ pub(crate) async fn try_capture(
         uses_chunks: directory.uses_chunks(),
         may_borrow,
         shared_count_max,
+        reusable_hashes: reusable_hashes.into(),
     };
     // The helper `yard checkpoint-archive` checks the free space, since only that process can see
     // the size of the files.

@@ -15,7 +15,8 @@ use tokio::process::{Child, Command};
 use yard_agent_base::account::{self, AccountPolicyRef, encode_account_argument};
 use yard_agent_base::paths::Paths;
 use yard_agent_base::shim_dir::{
-    CAPTURED_PART_FILE, LAST_CAPTURE_FILE, LAST_SAVE_FILE, SHIM_INPUT_FILE, SNAPSHOT_PLAN_FILE,
+    CAPTURE_STATE_DIR, CAPTURED_PART_FILE, LAST_CAPTURE_FILE, LAST_SAVE_FILE,
+    MANAGED_CHECKPOINT_DIR, SHIM_INPUT_FILE, SNAPSHOT_PLAN_FILE,
 };
 use yard_agent_base::subprogram::Subprogram;
 use yard_agent_base::task_files::{open_for_appending, record_event};
@@ -38,6 +39,7 @@ pub(crate) struct CheckpointDirectory {
     log_dir: PathBuf,
     agent_executable: PathBuf,
     format: Option<Box<str>>,
+    keep_count: Option<u32>,
     /// The save and restore directories, at their paths on the node.
     pub(crate) on_node: Directories,
     /// The same directories as the job sees them, if it has a mount namespace.
@@ -62,6 +64,9 @@ impl CheckpointDirectory {
             log_dir: paths.attempt_logs(shim_input.assignment.job, task, attempt),
             agent_executable: agent_executable.into(),
             format: settings.format.clone(),
+            // In `published` mode, the next attempt saves elsewhere, and would drop older ones.
+            keep_count: (settings.managed.and_then(|managed| managed.keep_count))
+                .or(settings.is_published_mode.then_some(1)),
             first_snapshot_name: settings
                 .snapshots
                 .as_ref()
@@ -87,9 +92,13 @@ impl CheckpointDirectory {
         };
         let login = self.shim_input.assignment.login.as_deref();
         let account = account::resolve_with_policy_ref(login, &policy).map_err(io::Error::other)?;
-        let root = Directories::root_on_node(&self.shim_dir);
-        DirBuilder::new().recursive(true).mode(0o700).create(&root)?;
-        account.chown(&root).map_err(io::Error::other)
+        let state_directory = self.first_snapshot_name.is_none().then_some(CAPTURE_STATE_DIR);
+        for name in [MANAGED_CHECKPOINT_DIR].into_iter().chain(state_directory) {
+            let path = self.shim_dir.join(name);
+            DirBuilder::new().recursive(true).mode(0o700).create(&path)?;
+            account.chown(&path).map_err(io::Error::other)?;
+        }
+        Ok(())
     }
 
     /// Whether the shim has prepared the job's `checkpoint.path`.
@@ -242,6 +251,9 @@ impl CheckpointDirectory {
             checkpoint: checkpoint.map(|(path, step)| (path.into(), step)),
             restored_at: managed::restored_at(&self.shim_dir),
             has_succeeded: false,
+            keep_count: self.keep_count,
+            shim_dir: Some(self.shim_dir.clone()),
+            position: self.shim_input.assignment.node_rank,
         }
     }
 }

@@ -45,7 +45,7 @@ const GANG_EXIT_TIMEOUT: Duration = Duration::from_secs(5 * 60);
 
 pub(super) struct CheckpointStage;
 
-/// Scans a job's `checkpoint.path` once more, before its files are collected as outputs.
+/// Scans a job's `checkpoint.path` and its outputs once more, before the outputs are collected.
 pub(super) struct LastScanStage;
 
 /// Why the job that `checkpoint.from` names provides no checkpoint.
@@ -121,6 +121,7 @@ impl Stage for LastScanStage {
 
     fn applies_to(&self, launch: &LaunchSpec) -> bool {
         launch.snapshots().is_some()
+            || launch.managed_checkpoints().is_some() && !launch.outputs.is_empty()
     }
 
     fn save<'a>(&'a self, staged: &'a StagedAssignment) -> StageFuture<'a, Vec<String>> {
@@ -183,8 +184,8 @@ async fn survey_after_exit(staged: &StagedAssignment, directory: &CheckpointDire
     if let Some(path) = survey.omitted_path.filter(|_| staged.shim_input.assignment.node_rank == 0)
     {
         directory.note(&format!(
-            "the copy of the last checkpoint omits older ones, such as {path}; to keep a file, \
-             give it a name without a step or an epoch"
+            "the copy of the last checkpoint omits others, such as {path}; to include more, raise \
+             checkpoint.keep"
         ));
     }
     survey.has_new_files
@@ -310,7 +311,7 @@ async fn finish_restore(
         notes = resume_notes(attempt, plan, directory.first_snapshot_name.is_some(), conflict);
         notes.others.extend(companion_note(directory, checkpoint).await);
     }
-    write_resume_choice(&staged.shim_dir, resume_from, plan.source.is_some(), notes)
+    write_resume_choice(&staged.shim_dir, resume_from, plan, notes)
 }
 
 /// Where a checkpoint is unpacked, below the restore directory. For a job with `checkpoint.path`,

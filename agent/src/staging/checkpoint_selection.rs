@@ -29,7 +29,8 @@ pub(super) fn select(parts: &[&Manifest], only_own: bool, has_own_part: bool) ->
         let is_required = !only_own || has_own_part && index == 0;
         for (entry, content) in manifest.files().filter(|(entry, _)| seen_paths.insert(&entry.path))
         {
-            let is_metadata = entry.path.starts_with(SNAPSHOT_METADATA_PREFIX.as_bytes());
+            let is_metadata = entry.path.starts_with(SNAPSHOT_METADATA_PREFIX.as_bytes())
+                && !entry.path.contains(&b'/');
             if is_required || is_metadata || content.len < CHUNKED_BYTES_MIN {
                 selection.contents.insert(content.sha256);
             } else {

@@ -154,7 +154,12 @@ async fn capture(
 ) -> io::Result<(NewArchives, Archive)> {
     let known_fingerprint = None;
     let file = context.checkpoints.store.create_directory()?;
-    let destination = CaptureDestination { archives: &file, may_share: false, may_borrow: false };
+    let destination = CaptureDestination {
+        archives: &file,
+        may_share: false,
+        may_borrow: false,
+        reusable_hashes: &[],
+    };
     match try_capture(destination, directory, request, known_fingerprint).await? {
         TryResult::Captured(archive, _) => Ok((file, archive)),
         TryResult::NotReady(cause) => Err(io::Error::other(cause)),

@@ -224,6 +224,10 @@ pub struct ResumePlan {
     /// The step of the last checkpoint that was skipped on the way to `checkpoint`, and the reason.
     #[n(7)]
     pub skipped_step: Option<(u64, SkipReason)>,
+    /// Whether `source` has succeeded. Its outputs are then its own results, and are not restored.
+    #[n(8)]
+    #[cbor(default)]
+    pub has_source_succeeded: bool,
 }
 
 impl ResumePlan {

@@ -211,6 +211,7 @@ fn compile_checkpoint_settings(checkpoint: &policy::Checkpoint) -> CheckpointSet
             // The caller fills this in from the compiled job.
             may_use_chunks: false,
             restores_own_part: checkpoint.restores_own_part(),
+            keep_count: checkpoint.keep.map(|count| count.get()),
         }),
         snapshots: checkpoint.has_snapshots().then(|| SnapshotSettings {
             paths: checkpoint.path.iter().map(|path| path.as_str().into()).collect(),

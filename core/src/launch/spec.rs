@@ -509,6 +509,9 @@ pub struct ManagedCheckpointSettings {
     #[n(2)]
     #[cbor(default)]
     pub restores_own_part: bool,
+    /// The job's `checkpoint.keep`.
+    #[n(3)]
+    pub keep_count: Option<u32>,
 }
 
 /// How the ranks' logs, their stdout and stderr, are stored.

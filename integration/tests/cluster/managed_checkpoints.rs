@@ -51,10 +51,12 @@ fn entries_in(directory: &Path) -> Vec<PathBuf> {
     fs::read_dir(directory).into_iter().flatten().flatten().map(|entry| entry.path()).collect()
 }
 
-/// The complete archives in an agent's data directory, without those that have borrowed files.
+/// The complete archives in an agent's data directory, without those that have borrowed files. The
+/// largest is last.
 pub(crate) fn checkpoint_archives(agent_dir: &Path) -> Vec<PathBuf> {
     let mut paths = entries_in(&agent_dir.join("checkpoints"));
     paths.retain(|path| path.file_name().is_some_and(|name| name.len() == 64));
+    paths.sort_by_cached_key(|path| path.metadata().map_or(0, |metadata| metadata.len()));
     paths
 }
 
@@ -192,7 +194,7 @@ fn each_task_has_its_own_checkpoint_even_if_it_fails_right_after_saving() {
     cluster.yard(&["wait", &job]).run_ok();
     for task in 0..2 {
         let logs = cluster.yard(&["logs", &format!("{job}[{task}]")]).run_ok();
-        assert_eq!(logs.stdout, format!("{task}: config.txt s-2 task{task}\n"));
+        assert_eq!(logs.stdout, format!("{task}: config.txt s-1 s-2 task{task}\n"));
     }
 }
 

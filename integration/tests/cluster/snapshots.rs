@@ -280,3 +280,45 @@ fn a_save_in_place_that_a_stop_interrupts_is_not_resumed() {
     cluster.yard(&["wait", &job]).run_ok();
     assert_eq!(cluster.yard(&["logs", &job]).run_ok().stdout.trim(), "oldold");
 }
+
+#[test]
+fn one_word_protects_a_job() {
+    let cluster = Cluster::start(1);
+    let script = r"if [ -e last ]; then echo resumed; else printf '\0' > last; exec sleep 1000; fi";
+    let jobs =
+        [("checkpoint: true", None), ("auto_resume: true", None), ("", Some("--checkpoint"))].map(
+            |(fields, flag)| {
+                write_job(&cluster.home, fields, script);
+                cluster.submit(&Vec::from_iter(flag.into_iter().chain(["job.yaml"]))).to_string()
+            },
+        );
+    let unprotected = submit(&cluster.home, "auto_resume: true\ncheckpoint: false", "true");
+    assert_eq!(cluster.json(&["show", &unprotected])["has_checkpoints"], false);
+    for job in &jobs {
+        await_durable_snapshot(&cluster.home, job, 1);
+        cluster.yard(&["ls", job]).run_ok().assert_stdout_has(&["CKPT", "yes\n"]);
+        cluster.yard(&["requeue", job]).run_ok();
+        cluster.yard(&["wait", job]).run_ok();
+        assert_eq!(cluster.yard(&["logs", job]).run_ok().stdout, "resumed\n");
+    }
+}
+
+#[test]
+fn a_job_resumes_from_the_commits_to_a_database_that_stays_open() {
+    let cluster = Cluster::start(1);
+    let script = r#"exec python3 -c '
+import os, sqlite3, time
+db = sqlite3.connect("state.db")
+db.execute("pragma journal_mode=wal")
+db.execute("create table if not exists done (step)")
+if os.environ["YARD_ATTEMPT"] == "1":
+    db.execute("insert into done values (7)")
+    db.commit()
+    time.sleep(1000)
+print(db.execute("select * from done").fetchall())'"#;
+    let job = submit(&cluster.home, "checkpoint: {path: .}", script);
+    await_durable_snapshot(&cluster.home, &job, 1);
+    cluster.yard(&["requeue", &job]).run_ok();
+    cluster.yard(&["wait", &job]).run_ok();
+    assert_eq!(cluster.yard(&["logs", &job]).run_ok().stdout, "[(7,)]\n");
+}

@@ -46,13 +46,15 @@ pub(super) struct SourceFile {
     pub(super) location: PathBuf,
     /// The file's metadata when it was listed. Only that many bytes are read.
     pub(super) metadata: Metadata,
+    /// Whether the job may append to the file during the capture.
+    pub(super) may_grow: bool,
     /// The file, if it was opened before the copy started.
     open_file: Option<File>,
 }
 
 impl SourceFile {
     pub(super) fn new(name: PathBuf, location: PathBuf, metadata: Metadata) -> SourceFile {
-        SourceFile { name, location, metadata, open_file: None }
+        SourceFile { name, location, metadata, may_grow: false, open_file: None }
     }
 
     pub(super) fn open(&self) -> io::Result<File> {
@@ -61,6 +63,12 @@ impl SourceFile {
             None => integrity::open_nonblocking(&self.location),
         }
         .map_err(error_at(&self.name))
+    }
+
+    fn is_as_listed(&self) -> io::Result<bool> {
+        let version =
+            |metadata: &Metadata| (metadata.ino(), metadata.len(), metadata.modified().ok());
+        Ok(version(&self.open()?.metadata()?) == version(&self.metadata))
     }
 
     /// The file's entry in a manifest.
@@ -79,11 +87,7 @@ pub(super) fn open_largest(files: &mut [SourceFile]) {
     for file in files.iter_mut().take(OPEN_FILES_MAX) {
         file.open_file = integrity::open_nonblocking(&file.location).ok();
     }
-    sort_by_name(files);
-}
 
-/// Sorts files into the order of an archive.
-pub(super) fn sort_by_name(files: &mut [SourceFile]) {
     files.sort_by(|left, right| left.name.as_os_str().cmp(right.name.as_os_str()));
 }
 
@@ -134,7 +138,7 @@ impl ArchiveWriter<'_> {
         })
     }
 
-    /// The caller must check afterwards that the files have not changed.
+    /// Fails with `NotFound` if a file changes meanwhile.
     fn write(
         self,
         files: &[SourceFile],
@@ -156,7 +160,10 @@ impl ArchiveWriter<'_> {
         let (mut stored_contents, mut borrowed) = (HashSet::new(), Vec::new());
         for (file, _) in files.iter().zip(&contents).filter(|(_, it)| stored_contents.insert(*it)) {
             let (mut source, len) = (file.open()?, file.metadata.len());
-            if self.can_borrow(file) && borrowed.len() < BORROWED_FILES_MAX {
+            if self.can_borrow(file)
+                && borrowed.len() < BORROWED_FILES_MAX
+                && file.is_as_listed()?
+            {
                 let offset = archive.stream_position()?;
                 borrowed.push(BorrowedFile::new(&source, &file.metadata, offset)?);
                 archive.seek(SeekFrom::Start(offset + len))?;
@@ -168,6 +175,7 @@ impl ArchiveWriter<'_> {
                 return Err(ErrorKind::UnexpectedEof.into());
             }
         }
+        files.iter().zip(&contents).try_for_each(|(file, it)| self.check_unchanged(file, *it))?;
         let (hash, size_bytes) = (Manifest::hash_of(&manifest_bytes), archive.stream_position()?);
         let mut name = hex(&hash);
         if !borrowed.is_empty() {
@@ -176,6 +184,15 @@ impl ArchiveWriter<'_> {
         }
         renameat(self.directory, NEW_ARCHIVE_NAME, self.directory, name)?;
         Ok((SharedArchive { hash: Digest(hash), size_bytes }, contents))
+    }
+
+    /// Checks that a file still has, or begins with, the `content` that was copied.
+    fn check_unchanged(self, file: &SourceFile, content: ContentId) -> io::Result<()> {
+        let hash_again = || hash_files(&[content.len], &|_| file.open(), &|_| {}, self.uses_chunks);
+        if file.is_as_listed()? || file.may_grow && hash_again()?[0].content == content {
+            return Ok(());
+        }
+        Err(ErrorKind::NotFound.into())
     }
 
     /// On XFS and Btrfs, a copy is a reflink, which costs nothing and needs no lease.

@@ -137,6 +137,9 @@ pub(crate) struct ResumeChoice {
     /// Whether `resume_from` is a checkpoint of the job that `checkpoint.from` names.
     #[serde(default)]
     pub(crate) is_from_other_job: bool,
+    /// Whether that job has succeeded.
+    #[serde(default)]
+    pub(crate) has_other_job_succeeded: bool,
     /// Why the attempt does not start from the task's newest managed checkpoint.
     #[serde(default)]
     pub(crate) fallback_warning: Option<String>,
@@ -237,7 +240,7 @@ pub fn restore_snapshot(shim_dir: &Path, account: Option<String>) -> ExitCode {
         snapshot::restore(shim_dir)
     };
     let Err(error) = restore() else { return ExitCode::SUCCESS };
-    eprintln!("{CHECKPOINT_NOTE_PREFIX}cannot restore checkpoint.path: {error}");
+    eprintln!("{CHECKPOINT_NOTE_PREFIX}cannot restore the files: {error}");
     // Another node may have more free space. Any other error would recur.
     if [ErrorKind::PermissionDenied, ErrorKind::NotADirectory, ErrorKind::Other]
         .contains(&error.kind())

@@ -22,7 +22,7 @@ use yard_agent_base::shim_dir::RESUME_CHOICE_FILE;
 use yard_agent_base::subprogram::Subprogram;
 use yard_common::id::{AttemptNumber, TaskIndex};
 use yard_common::node_event::{EventKind, NodeEvent};
-use yard_common::spec::policy::expand_resume_argument;
+use yard_common::spec::policy::{CheckpointFormat, expand_resume_argument};
 use yard_core::launch::CheckpointSettings;
 
 /// The checkpoint request file, in the assignment's scratch directory.
@@ -78,12 +78,9 @@ impl Sandbox {
         task: Option<(TaskIndex, AttemptNumber)>,
         (uri, step): (Box<str>, u64),
     ) -> Result<Box<str>, String> {
+        // The save gets a snapshot like any other.
         if settings.snapshots.is_some() {
-            return Err(
-                "a job with checkpoint.path gets a snapshot after each save, and reports no \
-                        checkpoints; remove the report, or use checkpoint.mode: published"
-                    .into(),
-            );
+            return Ok("".into());
         }
         if settings.managed.is_some() {
             return self.managed_checkpoint_location(settings, (&uri, step));
@@ -167,6 +164,7 @@ impl Sandbox {
         let choice = result.map_err(|source| PrepareError::FileAccess { path, source })?;
         checkpoint.last_checkpoint = choice.resume_from;
         self.resumes_from_other_job = choice.is_from_other_job;
+        self.has_other_job_succeeded = choice.has_other_job_succeeded;
         self.checkpoint_storage = choice.storage;
         self.resume_failure = choice.deferred_failure;
         // The step `RestoreSnapshot` completes the path of a snapshot.
@@ -282,11 +280,19 @@ impl Sandbox {
     }
 
     /// `$YARD_RESUME_STEP`: 0 without a checkpoint. A snapshot has no step, so the number in the
-    /// name of its save is used; `None` if that has none.
+    /// name of its save is used, by `checkpoint.format` if possible; `None` if that has none.
     pub(crate) fn resume_step(&self) -> Option<u64> {
         let checkpoint = self.launch.checkpoint.as_ref()?;
         match &checkpoint.last_checkpoint {
-            Some((path, _)) if checkpoint.snapshots.is_some() => save_number(path),
+            Some((path, _)) if checkpoint.snapshots.is_some() => {
+                let step = match checkpoint.format.as_ref().and_then(|format| format.parse().ok()) {
+                    Some(CheckpointFormat::Pattern(pattern)) => {
+                        path.rsplit('/').next().and_then(|name| pattern.step_of(name))
+                    }
+                    Some(_) | None => None,
+                };
+                step.or_else(|| save_number(path))
+            }
             Some((_, step)) => Some(*step),
             None => Some(0),
         }

@@ -90,6 +90,8 @@ pub(crate) struct Sandbox {
     pub(crate) has_code_mount: bool,
     /// Whether the restored checkpoint is one of the job that `checkpoint.from` names.
     pub(crate) resumes_from_other_job: bool,
+    /// Whether that job has succeeded.
+    pub(crate) has_other_job_succeeded: bool,
     /// The file system on which this node finds `checkpoint.dir`.
     pub(crate) checkpoint_storage: Storage,
     /// Why the attempt cannot resume, if that is reported only after the gang's barrier.
@@ -178,6 +180,7 @@ impl Sandbox {
             has_private_tmp: false,
             has_code_mount: false,
             resumes_from_other_job: false,
+            has_other_job_succeeded: false,
             checkpoint_storage: Storage::default(),
             resume_failure: None,
             library_cache: None,

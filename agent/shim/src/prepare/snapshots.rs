@@ -1,9 +1,10 @@
-//! The prepare step for a job with `checkpoint.path`: finds those paths on the node, and moves the
-//! snapshot that the agent has unpacked into them.
+//! The prepare step for a job with managed checkpoints: finds its `checkpoint.path` and its outputs
+//! on the node, and moves the files that the agent has unpacked into them.
 
 use super::path_outputs::{absolute_job_path, locate_directory};
 use super::{Step, StepProgram};
-use crate::checkpoints::snapshot::{OUTPUTS_NAME, Plan, Root, name_of};
+use crate::checkpoints::managed::Directories;
+use crate::checkpoints::snapshot::{HIDDEN_OUTPUTS_NAME, OUTPUTS_NAME, Plan, Root, name_of};
 use crate::launch::{Process, Sandbox};
 use crate::limits::JOB_DIRECTORY_TIMEOUT_MS;
 use std::fs::{self, Permissions};
@@ -12,13 +13,13 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use yard_agent_base::account::encode_account_argument;
 use yard_agent_base::prepare_error::PrepareError;
-use yard_agent_base::shim_dir::SNAPSHOT_PLAN_FILE;
+use yard_agent_base::shim_dir::{CAPTURE_STATE_DIR, SNAPSHOT_PLAN_FILE};
 use yard_agent_base::subprogram::Subprogram;
 use yard_agent_data::outputs::{BaseDirectory, OutputSource, PathInBase, cluster_stored_outputs};
 use yard_common::cause::PrepareStep;
 use yard_common::format_duration;
 use yard_common::node_event::EventKind;
-use yard_core::launch::SnapshotSettings;
+use yard_core::launch::{OutputSpec, SnapshotSettings};
 
 /// This step follows the job's `prepare` command, whose files are made again in each attempt and so
 /// belong to no snapshot.
@@ -30,15 +31,23 @@ impl Step for RestoreSnapshot {
     }
 
     fn prepare(&self, sandbox: &mut Sandbox) -> Result<(), PrepareError> {
-        let Some(settings) = sandbox.launch.snapshots() else { return Ok(()) };
-        let plan = build_plan(sandbox, settings)?;
+        if !is_needed(sandbox) {
+            return Ok(());
+        }
+        let plan = match sandbox.launch.snapshots() {
+            Some(settings) => build_plan(sandbox, settings)?,
+            None => build_plan_for_outputs(sandbox)?,
+        };
         let path = sandbox.shim_dir.join(SNAPSHOT_PLAN_FILE);
         let write = || -> io::Result<()> {
             fs::write(&path, serde_json::to_vec(&plan)?)?;
             fs::set_permissions(&path, Permissions::from_mode(0o644))
         };
         write().map_err(|source| PrepareError::FileAccess { path: path.clone(), source })?;
-        let Some(checkpoint) = &mut sandbox.launch.checkpoint else { return Ok(()) };
+        let checkpoint = sandbox.launch.checkpoint.as_mut();
+        let Some(checkpoint) = checkpoint.filter(|it| it.snapshots.is_some()) else {
+            return Ok(());
+        };
         checkpoint.dir = plan.roots[0].in_job.to_string_lossy().into();
         for (name, _) in checkpoint.last_checkpoint.iter_mut() {
             *name = plan.locate(name).unwrap_or_default().in_job.to_string_lossy().into();
@@ -56,7 +65,7 @@ impl Step for RestoreSnapshot {
     }
 
     fn build_program(&self, sandbox: &Sandbox) -> Result<Option<StepProgram>, PrepareError> {
-        if sandbox.launch.snapshots().is_none() {
+        if !is_needed(sandbox) {
             return Ok(None);
         }
         let shim_dir = sandbox.shim_dir.clone();
@@ -74,16 +83,65 @@ impl Step for RestoreSnapshot {
         let timeout_ms = sandbox.remaining_prepare_ms().max(JOB_DIRECTORY_TIMEOUT_MS);
         Ok(Some(StepProgram {
             process: Process { workdir: Some(c"/".into()), gets_image_root: true, ..process },
-            name: "the restore of checkpoint.path",
+            name: "the restore of the checkpoint",
             timeout_ms,
             timeout_message: format!(
-                "restoring checkpoint.path timed out after {}; raise prepare_timeout",
+                "restoring the checkpoint timed out after {}; raise prepare_timeout",
                 format_duration(timeout_ms)
             ),
             failure_kind: PrepareStep::Mount,
             prints_own_error: true,
         }))
     }
+}
+
+fn is_needed(sandbox: &Sandbox) -> bool {
+    let launch = &sandbox.launch;
+    let has_files = is_resumed(sandbox) || cluster_stored_outputs(launch).next().is_some();
+    launch.snapshots().is_some() || has_files && sandbox.shim_dir.join(CAPTURE_STATE_DIR).is_dir()
+}
+
+fn is_resumed(sandbox: &Sandbox) -> bool {
+    sandbox.launch.checkpoint.as_ref().is_some_and(|settings| settings.last_checkpoint.is_some())
+}
+
+/// The plan of a job without `checkpoint.path`. A scoring job records its results itself.
+fn build_plan_for_outputs(sandbox: &Sandbox) -> Result<Plan, PrepareError> {
+    let mut roots = Vec::new();
+    let launch = &sandbox.launch;
+    for output in cluster_stored_outputs(launch).filter(|_| launch.worker.is_none()) {
+        let name = format!("{HIDDEN_OUTPUTS_NAME}/{}", output.id);
+        roots.extend(output_root(sandbox, output).map(|root| Root { name, ..root }));
+    }
+    let (_, attempt) = sandbox.first_task()?;
+    let root = Directories::root_on_node(&sandbox.shim_dir);
+    let directories = launch.checkpoint.as_ref().map(|it| Directories::below(&root, it, attempt));
+    let restore_directory = directories.map(|directories| directories.restore);
+    Ok(Plan { roots, restore_directory, ..common_plan(sandbox) })
+}
+
+fn common_plan(sandbox: &Sandbox) -> Plan {
+    let assignment = &sandbox.shim_input.assignment;
+    Plan {
+        position: assignment.node_rank,
+        node_count: assignment.nodes.len() as u32,
+        is_resumed: is_resumed(sandbox),
+        has_new_outputs: sandbox.has_other_job_succeeded,
+        ..Plan::default()
+    }
+}
+
+/// Locates an output; `None` unless it is deleted with the attempt.
+fn output_root(sandbox: &Sandbox, output: &OutputSpec) -> Option<Root> {
+    let root = match &output.workdir_path {
+        Some(path) => private_root(sandbox, path)?,
+        None => {
+            let directory = sandbox.output_directory(output).ok()?;
+            let name = format!("{OUTPUTS_NAME}/{}", output.id);
+            Root { name, in_job: directory.clone(), on_node: directory, ..Root::default() }
+        }
+    };
+    Some(Root { is_output: true, ..root })
 }
 
 fn build_plan(sandbox: &Sandbox, settings: &SnapshotSettings) -> Result<Plan, PrepareError> {
@@ -94,34 +152,17 @@ fn build_plan(sandbox: &Sandbox, settings: &SnapshotSettings) -> Result<Plan, Pr
         roots.push(private_root(sandbox, path).ok_or_else(not_private)?);
     }
     for output in cluster_stored_outputs(&sandbox.launch) {
-        let root = match &output.workdir_path {
-            Some(path) => private_root(sandbox, path),
-            None => {
-                let directory = sandbox.output_directory(output)?;
-                let name = format!("{OUTPUTS_NAME}/{}", output.id);
-                Some(Root {
-                    name,
-                    in_job: directory.clone(),
-                    on_node: directory,
-                    ..Root::default()
-                })
-            }
-        };
         // An output inside a checkpoint path needs no root of its own.
         let is_covered =
             |output: &Root| roots.iter().any(|root: &Root| output.in_job.starts_with(&root.in_job));
-        if let Some(root) = root.filter(|root| !is_covered(root)) {
-            roots.push(Root { is_output: true, ..root });
-        }
+        let root = output_root(sandbox, output).filter(|root| !is_covered(root));
+        roots.extend(root);
     }
     let checkpoint = sandbox.launch.checkpoint.as_ref();
     let resume_name = checkpoint.and_then(|checkpoint| checkpoint.last_checkpoint.as_ref());
-    let assignment = &sandbox.shim_input.assignment;
     Ok(Plan {
         roots,
         workdir: private_root(sandbox, "."),
-        position: assignment.node_rank,
-        node_count: assignment.nodes.len() as u32,
         format: checkpoint.and_then(|checkpoint| checkpoint.format.clone()),
         keep_count: settings.keep_count,
         output_names: cluster_stored_outputs(&sandbox.launch)
@@ -130,8 +171,12 @@ fn build_plan(sandbox: &Sandbox, settings: &SnapshotSettings) -> Result<Plan, Pr
         own_resume_name: resume_name
             .filter(|_| !sandbox.resumes_from_other_job)
             .map(|(name, _)| name.to_string()),
-        is_resumed: resume_name.is_some(),
         has_resume_arguments: sandbox.resume_arguments().is_some(),
+        // A job that is told what to load may have the database of an experiment tracker instead.
+        saves_databases: checkpoint.is_some_and(|it| {
+            it.format.is_none() && it.resume_args.is_none() && it.resume_flag.is_none()
+        }),
+        ..common_plan(sandbox)
     })
 }
 

@@ -65,13 +65,19 @@ async fn capture_repeatedly(
     let deadline = Instant::now() + READY_TIMEOUT;
     let store = &session.checkpoints.store;
     let mut known_fingerprint = None;
+    let mut earlier_hashes = session.checkpoints.shared_archives_before(request.part);
     loop {
         let have_ranks_exited = session.checkpoints.have_ranks_exited(request.part);
         let started_at = SystemTime::now();
         let new_archives = store.create_directory()?;
         let may_borrow = store.may_borrow(request.part.task);
-        let destination =
-            CaptureDestination { archives: &new_archives, may_share: true, may_borrow };
+        let reusable_hashes = &store.reserve(request.part, earlier_hashes.clone());
+        let destination = CaptureDestination {
+            archives: &new_archives,
+            may_share: true,
+            may_borrow,
+            reusable_hashes,
+        };
         match try_capture(destination, directory, request, known_fingerprint).await? {
             TryResult::Captured(archive, fingerprint) => {
                 let hashes = archive.hashes().map(|hash| hash.0).collect();
@@ -91,6 +97,7 @@ async fn capture_repeatedly(
                     });
                 }
                 known_fingerprint = Some(fingerprint);
+                earlier_hashes = archive.hashes().map(|hash| hash.0).collect();
                 report_part_event(&session.cluster, request.part, PartEvent::Captured(archive))
                     .await;
             }

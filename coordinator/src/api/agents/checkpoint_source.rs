@@ -15,7 +15,7 @@ use yard_common::spec::producer::Producer;
 use yard_convert::TaskIndices;
 use yard_core::checkpoints::{CheckpointEvent, ManagedCheckpoint, ResumePlan, TaskCheckpoints};
 use yard_core::command::{Actor, Command, NodeCommand, Role};
-use yard_core::state::{Job, State};
+use yard_core::state::{Job, State, TaskPhase};
 
 /// The task whose checkpoint an attempt starts from.
 struct SourceTask {
@@ -161,6 +161,7 @@ fn plan_from_source(
     let source_step = point.as_ref().map(|point| point.step);
     let newer_unavailable_step =
         unreadable_step.max(record.lost_step).filter(|step| Some(*step) > source_step);
+    let status = state.jobs.get(source.id.job).and_then(|job| job.tasks.get(source.id.index));
     ResumePlan {
         is_chosen_unavailable: point.is_none(),
         checkpoint: point,
@@ -170,5 +171,6 @@ fn plan_from_source(
         wait_reason: None,
         signed_attempt: None,
         skipped_step: plan.skipped_step,
+        has_source_succeeded: status.is_some_and(|status| status.phase == TaskPhase::Succeeded),
     }
 }

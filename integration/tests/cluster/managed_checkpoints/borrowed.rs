@@ -63,7 +63,8 @@ fn a_file_that_is_overwritten_while_it_is_sent_is_copied_first_as_root() {
     await_true("the transfer has begun", || hosts.sent_mib(machine) > 2.0);
     overwrite(&hosts);
     await_safe_step(&hosts.home, &job, 1);
-    assert_eq!(checkpoint_archives(&hosts.disk(1).join("agent")).len(), 1);
+    let archives = checkpoint_archives(&hosts.disk(1).join("agent"));
+    assert_eq!(archives.len(), 2, "one for the weights, and one for the other files");
     assert_resumes_intact(&hosts, &job);
 }
 

@@ -9,7 +9,7 @@ fn await_durable_step(home: &Home, job: &str, step: u64) {
 }
 
 #[test]
-fn a_start_over_and_the_outputs_of_an_earlier_attempt_cause_one_warning_each() {
+fn a_start_over_causes_one_warning() {
     let cluster = Cluster::start(1);
     let script = r#"cd $YARD_CHECKPOINT_DIR
         if [ $YARD_ATTEMPT = 1 ]; then
@@ -23,8 +23,8 @@ fn a_start_over_and_the_outputs_of_an_earlier_attempt_cause_one_warning_each() {
     logs.assert_stderr_has(&["and started over. Set checkpoint.resume_args"]);
     for command in ["why", "show"] {
         let result = cluster.yard(&[command, &job]).run_ok();
-        let download = format!("yard files get {job}:model --attempt 1");
-        result.assert_stdout_has(&["did not continue from step 100, which is kept", &download]);
+
+        result.assert_stdout_has(&["did not continue from step 100, which is kept"]);
         assert_eq!(result.stdout.matches("did not continue").count(), 1, "{result}");
     }
 }
@@ -93,4 +93,51 @@ fn why_explains_a_failed_removal_of_the_checkpoint_directory_as_root() {
     let job = submit(&cluster.home, "checkpoint: {format: s-*}", "rmdir $YARD_CHECKPOINT_DIR");
     cluster.yard(&["wait", &job]).run_expecting(1);
     cluster.yard(&["why", &job]).run_ok().assert_stdout_has(&["checkpoint: {path: backup}"]);
+}
+
+#[test]
+fn a_resumed_job_has_its_outputs_and_all_of_its_earlier_saves() {
+    let cluster = Cluster::start(1);
+    let home = &cluster.home;
+    let script = r#"ck=$YARD_CHECKPOINT_DIR
+        if [ $YARD_ATTEMPT = 1 ]; then
+          test -z "$(ls -A $ck)"; mkdir out; echo best > out/best.pt
+          for step in 9 10 11; do
+            echo $step >> $YARD_OUTPUT_LOG/steps; echo w > $ck/s-$step; sleep 0.02
+          done
+          exec sleep 1000
+        fi
+        echo 12 >> $YARD_OUTPUT_LOG/steps; echo $(ls -tr $ck)"#;
+    let fields = "code: .\ncheckpoint: {format: s-*}\noutputs: {model: {path: out}, log: {}}";
+    let job = submit(home, fields, script);
+    await_safe_step(home, &job, 11);
+    cluster.yard(&["requeue", &job]).run_ok();
+    cluster.yard(&["wait", &job]).run_ok();
+    let cat =
+        |path: &str| cluster.yard(&["files", "cat", &format!("{job}:{path}")]).run_ok().stdout;
+    assert_eq!([cat("model/best.pt"), cat("log/steps")], ["best\n", "9\n10\n11\n12\n"]);
+    assert_eq!(cluster.yard(&["logs", &job]).run_ok().stdout, "s-9 s-10 s-11\n");
+    let listing = cluster.yard(&["files", "ls", &format!("{job}:checkpoint")]).run_ok();
+    assert!(!listing.stdout.contains(".yard"), "{listing}");
+}
+
+#[test]
+fn a_retry_continues_the_outputs_and_a_follow_up_of_a_finished_job_does_not() {
+    let cluster = Cluster::start(1);
+    let home = &cluster.home;
+    let script = r#"echo $YARD_JOB_ID >> $YARD_OUTPUT_LOG/jobs; step=$((YARD_RESUME_STEP + 1))
+        touch $YARD_CHECKPOINT_DIR/s-$step; yard report --checkpoint s-$step --step $step
+        until [ $step = 1 ] || [ -e go ]; do sleep 0.02; done
+        [ $step != 1 ]"#;
+    let first = submit(home, "checkpoint: {mode: published}\noutputs: [log]", script);
+    cluster.yard(&["wait", &first]).run_expecting(1);
+    let retry = cluster.yard(&["retry", &first]).run_ok().stdout.trim().to_string();
+    await_safe_step(home, &retry, 2);
+    fs::write(home.work_dir().join("go"), "").expect("the disk has free space");
+    let fields = format!("checkpoint: {{mode: published, from: {retry}}}\noutputs: [log]");
+    let follow_up = submit(home, &fields, script);
+    cluster.yard(&["wait", &follow_up]).run_ok();
+    let jobs_in = |job| cluster.yard(&["files", "cat", &format!("{job}:log/jobs")]).run_ok().stdout;
+    assert_eq!(jobs_in(&retry), format!("{first}\n{retry}\n"));
+    assert_eq!(jobs_in(&follow_up), format!("{follow_up}\n"));
 }

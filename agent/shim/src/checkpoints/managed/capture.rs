@@ -5,24 +5,23 @@
 //! the job deletes them meanwhile.
 //!
 //! In addition to the checkpoint's *own* files, a part has *companions*: other files in the
-//! checkpoint directory, such as logs.
+//! checkpoint directory, such as logs and earlier checkpoints. It also has the job's outputs.
 
 use super::names;
 use super::select::{self, Selection, changed_at};
-use super::{
-    CaptureInput, CaptureOutcome, CapturedArchive, Scope, error_at, foreign, recheck, shared_files,
-};
-use crate::checkpoints::archive_writer::{self, ArchiveWriter, SourceFile};
+use super::{CaptureInput, CaptureOutcome, CapturedArchive, Scope, error_at, foreign, recheck};
+use crate::checkpoints::archive_writer::ArchiveWriter;
 use crate::checkpoints::integrity;
 use crate::checkpoints::layout::{self, file_name};
+use crate::checkpoints::snapshot::{Destination, ReportedPart};
 use std::collections::BTreeMap;
 use std::fs::{self, File, Metadata};
-use std::io::{self, ErrorKind};
-use std::os::unix::ffi::{OsStrExt, OsStringExt};
-use std::os::unix::fs::MetadataExt;
+use std::io;
+use std::os::unix::ffi::OsStrExt;
 use std::path::PathBuf;
+use std::time::{Duration, SystemTime};
 use yard_common::spec::policy::CheckpointFormat;
-use yard_runtime::archive::{Entry, EntryKind};
+use yard_core::checkpoints::SAVE_PAUSE_MS_MAX;
 use yard_runtime::digest::{Hash, Sha256};
 
 /// Temporary files with the stored text of pointer files, by the paths of those pointers. They are
@@ -37,7 +36,12 @@ pub(super) fn capture(input: &CaptureInput, directory: &File) -> io::Result<Capt
     if is_superseded(input, &selection) {
         return Ok(CaptureOutcome::Superseded);
     }
-    let fingerprint = fingerprint_of(&selection);
+    let own_fingerprint = fingerprint_of(&selection, None);
+    // The outputs of an attempt that has succeeded are stored as such, and nothing resumes them.
+    let shim_dir = scope.shim_dir.as_deref();
+    let mut part =
+        ReportedPart::with_outputs(shim_dir.filter(|_| !scope.has_succeeded), scope.position)?;
+    let fingerprint = fingerprint_of(&selection, Some(&part));
     if input.known_fingerprint == Some(fingerprint) {
         return Ok(CaptureOutcome::Unchanged);
     }
@@ -45,38 +49,35 @@ pub(super) fn capture(input: &CaptureInput, directory: &File) -> io::Result<Capt
         || Ok(CaptureOutcome::NotReady("the checkpoint's files keep changing".into()));
     foreign::omit_foreign_files(scope, &mut selection)?;
     let pinned = PinnedPointers::write(scope, &selection)?;
-    let mut files = open_files(scope, &selection, &pinned);
     let required_rank_file_count = required_rank_file_count(input);
     if let Some(path) = find_truncated_file(scope, &selection) {
         return Ok(CaptureOutcome::NotReady(format!("{} is truncated", path.display())));
     }
     // List the files again, to detect any that were created or deleted during the first listing.
-    if fingerprint_of(&select::select(scope)?) != fingerprint {
+    if add_entries(&mut part, scope, &selection, &pinned).is_none()
+        || fingerprint_of(&select::select(scope)?, None) != own_fingerprint
+    {
         return files_keep_changing();
+    }
+    // Programs write their best model right after a checkpoint.
+    let may_wait = SystemTime::now() < input.reported_at + Duration::from_millis(SAVE_PAUSE_MS_MAX);
+    if let Some(name) = part.accept_open_files().filter(|_| may_wait) {
+        return Ok(CaptureOutcome::NotReady(format!("{name} is being written")));
     }
     let writer =
         ArchiveWriter { directory, uses_chunks: input.uses_chunks, may_borrow: input.may_borrow };
-    writer.check_free_space(&scope.directory, &files)?;
-    let written = directories_and_links(scope, &selection).and_then(|other_entries| {
-        shared_files::write(&other_entries, &mut files, writer, input.shared_count_max)
-    });
-    let (own, shared) = match written {
-        Err(error) if [ErrorKind::NotFound, ErrorKind::UnexpectedEof].contains(&error.kind()) => {
-            return files_keep_changing();
-        }
-        result => result?,
-    };
-    if files.iter().any(|file| was_overwritten(file, &selection)) {
+    let destination = Destination { writer, reusable_hashes: &input.reusable_hashes };
+    let Some(archive) = part.write(shim_dir, input.shared_count_max, destination)? else {
         return files_keep_changing();
-    }
+    };
     delete_orphaned_shards(input);
     let own_names = selection.own_entries().map(|(path, _)| file_name(path));
     Ok(CaptureOutcome::Captured(CapturedArchive {
-        manifest_hash: own.hash.0,
-        size_bytes: own.size_bytes,
-        shared,
+        manifest_hash: archive.hash.0,
+        size_bytes: archive.size_bytes,
+        shared: archive.shared().iter().map(|it| (it.hash.0, it.size_bytes)).collect(),
         fingerprint,
-        entry_count: selection.entries.len() as u32,
+        entry_count: archive.entry_count,
         rank_file_count: own_names.filter(|name| layout::is_rank_file(name)).count() as u32,
         required_rank_file_count,
     }))
@@ -148,8 +149,12 @@ fn has_lost_entries(selection: &Selection) -> bool {
     })
 }
 
-pub(super) fn fingerprint_of(selection: &Selection) -> Hash {
+pub(super) fn fingerprint_of(selection: &Selection, outputs: Option<&ReportedPart>) -> Hash {
     let mut hasher = Sha256::default();
+    for (name, path) in outputs.iter().flat_map(|outputs| outputs.models()) {
+        let modified_at = path.metadata().and_then(|metadata| metadata.modified()).ok();
+        hasher.update(format!("{name}\0{modified_at:?}\0").as_bytes());
+    }
     for (path, metadata) in selection.own_entries().filter(|(_, metadata)| !metadata.is_dir()) {
         hasher.update(path.as_os_str().as_bytes());
         hasher.update(format!("\0{} {:?}\0", metadata.len(), metadata.modified().ok()).as_bytes());
@@ -188,32 +193,21 @@ fn required_rank_file_count(input: &CaptureInput) -> u32 {
     u32::try_from(count).unwrap_or(u32::MAX)
 }
 
-/// Returns the regular files of a selection, in the order of the archive. Opens the largest ones.
-fn open_files(scope: &Scope, selection: &Selection, pinned: &PinnedPointers) -> Vec<SourceFile> {
-    let entries = selection.entries.iter().filter(|(_, entry)| entry.metadata.is_file());
-    let mut files: Vec<SourceFile> = entries
-        .map(|(path, entry)| {
-            let original = || (scope.directory.join(path), entry.metadata.clone());
-            let (location, metadata) = pinned.0.get(path).cloned().unwrap_or_else(original);
-            SourceFile::new(path.clone(), location, metadata)
-        })
-        .collect();
-    archive_writer::open_largest(&mut files);
-    files
-}
-
-fn directories_and_links(scope: &Scope, selection: &Selection) -> io::Result<Vec<Entry>> {
-    let mut entries = Vec::new();
-    for (path, entry) in selection.entries.iter().filter(|(_, entry)| !entry.metadata.is_file()) {
-        let kind = if entry.metadata.is_dir() {
-            EntryKind::Directory
-        } else {
-            let target = fs::read_link(scope.directory.join(path)).map_err(error_at(path))?;
-            EntryKind::Link(scope.portable_link_target(path, target).into_os_string().into_vec())
-        };
-        entries.push(Entry { path: path.as_os_str().as_bytes().to_vec(), kind });
+/// Adds the selected entries to a part; `None` if the job has deleted a symlink meanwhile.
+fn add_entries(
+    part: &mut ReportedPart,
+    scope: &Scope,
+    selection: &Selection,
+    pinned: &PinnedPointers,
+) -> Option<()> {
+    for (path, entry) in &selection.entries {
+        let original = (scope.directory.join(path), entry.metadata.clone());
+        let (location, metadata) = pinned.0.get(path).unwrap_or(&original);
+        let target = metadata.is_symlink().then(|| fs::read_link(location)).transpose().ok()?;
+        let target = target.map(|target| scope.portable_link_target(path, target));
+        part.add((path, entry.is_own), (location, metadata), target);
     }
-    Ok(entries)
+    Some(())
 }
 
 /// Deletes this node's shards of earlier checkpoints. In Hugging Face's Trainer and in Lightning,
@@ -234,17 +228,4 @@ fn delete_orphaned_shards(input: &CaptureInput) {
             let _ = fs::remove_dir_all(&candidate.path);
         }
     }
-}
-
-/// Whether a file has changed since it was listed, so that its copy may mix two versions.
-/// Appending to a companion, such as a log, does not count as a change.
-fn was_overwritten(file: &SourceFile, selection: &Selection) -> bool {
-    file.open().and_then(|opened| opened.metadata()).is_ok_and(|current| {
-        let is_appended = !selection.entries[&file.name].is_own
-            && current.len() > file.metadata.len()
-            && !integrity::is_written_whole(&file.location);
-        let version = |metadata: &Metadata| (metadata.len(), metadata.modified().ok());
-        current.ino() != file.metadata.ino()
-            || version(&current) != version(&file.metadata) && !is_appended
-    })
 }

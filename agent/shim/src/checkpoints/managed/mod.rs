@@ -21,7 +21,6 @@ mod pointers;
 mod random_reports;
 mod recheck;
 mod select;
-mod shared_files;
 #[cfg(test)]
 mod tests;
 pub(super) mod unpack;
@@ -40,6 +39,7 @@ use yard_agent_base::account::resolve_account_argument;
 use yard_agent_base::shim_dir::{MANAGED_CHECKPOINT_DIR, RESUME_CHOICE_FILE};
 use yard_agent_sys::become_user;
 use yard_common::id::AttemptNumber;
+use yard_core::checkpoints::ResumePlan;
 use yard_core::launch::CheckpointSettings;
 use yard_runtime::digest::Hash;
 
@@ -109,6 +109,15 @@ pub struct Scope {
     /// included, since they are the job's result. A survey always sets this field, so that it
     /// covers those files too.
     pub has_succeeded: bool,
+    /// How many checkpoints a part has, including this one; `None` for all.
+    #[serde(default)]
+    pub keep_count: Option<u32>,
+    /// The directory of the assignment's shim.
+    #[serde(default)]
+    pub shim_dir: Option<PathBuf>,
+    /// This node's index in the gang.
+    #[serde(default)]
+    pub position: u32,
 }
 
 /// A summary of the files in a checkpoint directory, other than the checkpoint's own.
@@ -160,6 +169,9 @@ pub struct CaptureInput {
     pub may_borrow: bool,
     /// How many shared archives the part may have.
     pub shared_count_max: usize,
+    /// The shared archives that the node has, and that need not be written again.
+    #[serde(default)]
+    pub reusable_hashes: Vec<Hash>,
 }
 
 /// The result of a capture.
@@ -185,7 +197,7 @@ pub struct CapturedArchive {
     /// The hash and the size of each of its shared archives, sorted.
     pub shared: Vec<(Hash, u64)>,
     /// A hash of the names, sizes and modification times of the checkpoint's own files, and of what
-    /// its pointer files name.
+    /// its pointer files name. Models in the outputs count too.
     pub fingerprint: Hash,
     /// The number of its files, directories and links.
     pub entry_count: u32,
@@ -250,12 +262,13 @@ pub struct ResumeNotes {
 pub fn write_resume_choice(
     shim_dir: &Path,
     resume_from: Option<(Box<str>, u64)>,
-    is_from_other_job: bool,
+    plan: &ResumePlan,
     ResumeNotes { fallback_warning, others: notes }: ResumeNotes,
 ) -> io::Result<()> {
     let choice = ResumeChoice {
         resume_from,
-        is_from_other_job,
+        is_from_other_job: plan.source.is_some(),
+        has_other_job_succeeded: plan.has_source_succeeded,
         fallback_warning,
         notes,
         ..ResumeChoice::default()
@@ -291,7 +304,12 @@ fn run(account_argument: &str) -> io::Result<serde_json::Value> {
     io::stdin().read_line(&mut line)?;
     let archive = File::from(io::stderr().as_fd().try_clone_to_owned()?);
     let request = serde_json::from_str(&line)?;
-    if let Request::Snapshot(shim_dir, _) = &request {
+    if let Request::Snapshot(shim_dir, _)
+    | Request::Recheck(Scope { shim_dir: Some(shim_dir), .. }, _)
+    | Request::Capture(CaptureInput {
+        scope: Scope { shim_dir: Some(shim_dir), .. }, ..
+    }) = &request
+    {
         snapshot::enter_writable_layer(shim_dir)?;
     }
     switch_account(account_argument)?;
@@ -307,6 +325,7 @@ fn run(account_argument: &str) -> io::Result<serde_json::Value> {
         Request::Recheck(scope, since) => serde_json::to_value(recheck::recheck(&scope, since)?)?,
         Request::Unpack(input) => serde_json::to_value(unpack::unpack(&input, &archive)?)?,
         Request::FinishRestore(scope) => {
+            snapshot::restore_times(&scope.directory, scope.position)?;
             let resume_path = unpack::finish_restore(&scope)?;
             foreign::record_foreign_files(&scope)?;
             serde_json::to_value(resume_path)?

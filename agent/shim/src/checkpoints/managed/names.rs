@@ -22,8 +22,8 @@ pub(in crate::checkpoints) const SHARD_WORDS: [&str; 9] =
 pub(super) enum Relation {
     /// The entry belongs to this checkpoint.
     Same,
-    /// The entry belongs to an earlier checkpoint.
-    Earlier,
+    /// The entry belongs to the earlier checkpoint with this counter.
+    Earlier(u64),
     /// The entry belongs to a later checkpoint.
     Later,
     /// The name does not show which checkpoint the entry belongs to, if any. Examples are
@@ -119,7 +119,7 @@ pub(super) fn relate(names: &[&str], reported_name: &str, step: u64) -> Vec<Rela
         }
         match numbers.next() {
             None => Relation::Unrelated,
-            Some(number) if number < counter => Relation::Earlier,
+            Some(number) if number < counter => Relation::Earlier(number),
             Some(_) => Relation::Later,
         }
     };
@@ -134,25 +134,25 @@ mod tests {
     #[test]
     fn shards_next_to_the_reported_file_belong_to_it() {
         let names = ["step-5.rank1.pt", "step-4.rank5.pt", "step-6.rank0.pt", "latest"];
-        assert_eq!(relate(&names, "step-5.rank0.pt", 5), [Same, Earlier, Later, Unrelated]);
+        assert_eq!(relate(&names, "step-5.rank0.pt", 5), [Same, Earlier(4), Later, Unrelated]);
     }
 
     #[test]
     fn another_series_belongs_to_checkpoints_only_if_it_has_the_step() {
         let names = ["optim-0010.pt", "optim-0009.pt", "vocab-50000.txt", "rank1.log"];
-        assert_eq!(relate(&names, "model-10.pt", 10), [Same, Earlier, Unrelated, Unrelated]);
+        assert_eq!(relate(&names, "model-10.pt", 10), [Same, Earlier(9), Unrelated, Unrelated]);
     }
 
     #[test]
     fn a_shard_number_is_never_mistaken_for_the_step() {
         let names = ["epoch-1.rank0.pt", "epoch-2.rank0.pt", "epoch-2.rank1.pt"];
-        assert_eq!(relate(&names, "epoch-2.rank0.pt", 100), [Earlier, Same, Same]);
+        assert_eq!(relate(&names, "epoch-2.rank0.pt", 100), [Earlier(1), Same, Same]);
         assert_eq!(relate(&["shard-0.pt", "shard-1.pt"], "shard-1.pt", 1), [Same, Same]);
         assert_eq!(relate(&["w0.pt", "w1.pt"], "w0.pt", 100), [Same, Same]);
     }
 
     #[test]
     fn a_name_may_count_epochs_instead_of_steps() {
-        assert_eq!(relate(&["epoch-2", "epoch-3"], "epoch-3", 1_500), [Earlier, Same]);
+        assert_eq!(relate(&["epoch-2", "epoch-3"], "epoch-3", 1_500), [Earlier(2), Same]);
     }
 }

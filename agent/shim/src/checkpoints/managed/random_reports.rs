@@ -58,6 +58,9 @@ fn check(is_numbered: bool, operations: &[(Operation, usize)]) {
         checkpoint: Some((saved.into(), 1)),
         restored_at: SystemTime::UNIX_EPOCH,
         has_succeeded: false,
+        keep_count: Some(1),
+        shim_dir: None,
+        position: 0,
     };
     let input = CaptureInput {
         scope,
@@ -69,6 +72,7 @@ fn check(is_numbered: bool, operations: &[(Operation, usize)]) {
         uses_chunks: true,
         may_borrow: false,
         shared_count_max: 0,
+        reusable_hashes: Vec::new(),
     };
     let (CaptureOutcome::Captured(_), mut archive) = super::tests::try_capture(&input) else {
         let deletes =

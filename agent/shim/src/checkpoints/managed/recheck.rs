@@ -1,10 +1,13 @@
 //! Finds what a job with `checkpoint.format` has changed after a capture: files that a rank wrote
-//! late, and checkpoints that rank 0 has deleted.
+//! late, models in its outputs, and checkpoints that rank 0 has deleted.
 
 use super::capture::fingerprint_of;
 use super::select::{self, changed_at};
 use super::{Recheck, Scope};
+use crate::checkpoints::integrity;
 use crate::checkpoints::layout::{self, Candidate};
+use crate::checkpoints::snapshot::ReportedPart;
+use std::path::PathBuf;
 use std::time::SystemTime;
 use std::{fs, io};
 use yard_common::spec::policy::CheckpointFormat;
@@ -15,8 +18,14 @@ pub(super) fn recheck(scope: &Scope, since: SystemTime) -> io::Result<Recheck> {
     let mut entries = selection.entries.iter().filter(|(path, entry)| {
         entry.is_own || selection.pointers.iter().any(|pointer| pointer.path == **path)
     });
-    let has_new_files =
-        entries.any(|(_, entry)| !entry.metadata.is_dir() && changed_at(&entry.metadata) > since);
+    let outputs = ReportedPart::with_outputs(scope.shim_dir.as_deref(), scope.position)?;
+    let is_new_model = |(_, path): (&str, PathBuf)| {
+        path.metadata().is_ok_and(|metadata| changed_at(&metadata) > since)
+            && integrity::is_complete(&path).unwrap_or(false)
+    };
+    let has_new_files = entries
+        .any(|(_, entry)| !entry.metadata.is_dir() && changed_at(&entry.metadata) > since)
+        || outputs.models().any(is_new_model);
     // Lightning reuses names, so a changed file may be of the next save.
     let has_moved_on =
         selection.has_later_checkpoint || scope.parse_format() == Some(CheckpointFormat::Lightning);
@@ -28,7 +37,7 @@ pub(super) fn recheck(scope: &Scope, since: SystemTime) -> io::Result<Recheck> {
         kept_steps.clear();
     }
     Ok(Recheck {
-        fingerprint: fingerprint_of(&selection),
+        fingerprint: fingerprint_of(&selection, Some(&outputs)),
         has_new_files: has_new_files && !has_moved_on,
         kept_steps,
     })

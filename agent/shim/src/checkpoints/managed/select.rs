@@ -2,9 +2,8 @@
 //!
 //! These files are the node's *part*. They come from the job's checkpoint directory, here just "the
 //! directory". A part has the checkpoint's **own** files, and **companions**: all other files of
-//! the directory, except those of other checkpoints. Companions are included because programs keep
-//! files such as `latest`, a final model or their best checkpoint next to the newest checkpoint,
-//! and expect them after a restart.
+//! the directory. It omits only later checkpoints, which may be unfinished, and earlier ones beyond
+//! `checkpoint.keep`.
 
 use super::names::{self, Relation};
 use super::pointers::{self, Pointer};
@@ -50,6 +49,8 @@ struct Roots {
     own: BTreeSet<PathBuf>,
     /// The paths of other checkpoints, which are omitted.
     excluded: BTreeSet<PathBuf>,
+    /// The paths of earlier checkpoints, each with a number that orders the checkpoints.
+    earlier: BTreeMap<PathBuf, u64>,
     has_later_checkpoint: bool,
 }
 
@@ -76,18 +77,44 @@ impl Scope {
 }
 
 impl Roots {
-    /// Excludes an entry of another checkpoint. If the job has succeeded, an entry of a later
+    /// Excludes an entry with a higher step. If the job has succeeded, an entry of a later
     /// checkpoint is kept instead: it is the job's result, such as a final model.
-    fn add_other_checkpoint(&mut self, scope: &Scope, path: PathBuf, has_higher_number: bool) {
+    fn add_higher_checkpoint(&mut self, scope: &Scope, path: PathBuf) {
         // A restored entry is never later, even if its number is higher: a job that starts from a
         // checkpoint may count its steps from 0 again.
         let metadata = scope.directory.join(&path).symlink_metadata();
         let is_restored = metadata.is_ok_and(|metadata| changed_at(&metadata) <= scope.restored_at);
-        let is_later = has_higher_number && !is_restored;
+        let is_later = !is_restored;
         if !(is_later && scope.has_succeeded) {
             self.has_later_checkpoint |= is_later;
             self.excluded.insert(path);
         }
+    }
+
+    /// Classifies a checkpoint of Lightning, whose name need not have a step, by its time.
+    fn add_unnumbered_checkpoint(&mut self, scope: &Scope, path: PathBuf) {
+        let modified_ns = |path: &Path| {
+            let modified_at = scope.directory.join(path).metadata().ok()?.modified().ok()?;
+            u64::try_from(modified_at.duration_since(SystemTime::UNIX_EPOCH).ok()?.as_nanos()).ok()
+        };
+        let reported_ns = scope.checkpoint.as_ref().and_then(|(path, _)| modified_ns(path));
+        match modified_ns(&path).filter(|ns| Some(*ns) <= reported_ns) {
+            // Scripts would load an outdated `last.ckpt`. The restore replaces it.
+            Some(ns) if file_name(&path) != layout::LAST_CKPT => {
+                self.earlier.insert(path, ns);
+            }
+            None if scope.has_succeeded => {}
+            Some(_) | None => _ = self.excluded.insert(path),
+        }
+    }
+
+    /// Excludes the earlier checkpoints beyond `keep_count`, which includes the selected one.
+    fn exclude_oldest(&mut self, keep_count: u32) {
+        self.earlier.retain(|path, _| !self.own.contains(path));
+        let numbers: BTreeSet<u64> = self.earlier.values().copied().collect();
+        let newest_excluded = numbers.into_iter().nth_back(keep_count.saturating_sub(1) as usize);
+        let oldest = self.earlier.iter().filter(|(_, number)| Some(**number) <= newest_excluded);
+        self.excluded.extend(oldest.map(|(path, _)| path.clone()));
     }
 }
 
@@ -202,11 +229,14 @@ fn find_roots(scope: &Scope) -> io::Result<Roots> {
     let format = scope.parse_format();
     if let Some(format) = &format {
         let step = scope.checkpoint.as_ref().map(|(_, step)| *step);
-        // This loop excludes the reported checkpoint too. The `retain` below includes it again.
+        // This loop finds the reported checkpoint too, which is removed below.
         for candidate in layout::list_candidates(format, &scope.directory)? {
-            if let Some(path) = scope.to_relative(&candidate.path) {
-                let has_higher_number = candidate.step > step;
-                roots.add_other_checkpoint(scope, path, has_higher_number);
+            let Some(path) = scope.to_relative(&candidate.path) else { continue };
+            match candidate.step {
+                None => roots.add_unnumbered_checkpoint(scope, path),
+                Some(number) if Some(number) < step => _ = roots.earlier.insert(path, number),
+                Some(number) if Some(number) == step => {}
+                Some(_) => roots.add_higher_checkpoint(scope, path),
             }
         }
     }
@@ -214,10 +244,11 @@ fn find_roots(scope: &Scope) -> io::Result<Roots> {
     let path = normalize(reported_path);
     roots.own.extend(link_target(scope, &path)?);
     add_numbered_entries(&mut roots, scope, &path, *step)?;
+    roots.own.insert(path.clone());
+    scope.keep_count.into_iter().for_each(|count| roots.exclude_oldest(count));
     if let Some(best_path) = format.and_then(|format| best_checkpoint(scope, &format, &path)) {
         roots.excluded.remove(&best_path);
     }
-    roots.own.insert(path);
     roots.excluded.retain(|path| !roots.own.contains(path));
     Ok(roots)
 }
@@ -252,10 +283,8 @@ fn add_numbered_entries(
     {
         match relation {
             Relation::Same if !is_temporary(name) => drop(roots.own.insert(parent.join(name))),
-            Relation::Earlier | Relation::Later => {
-                let has_higher_number = relation == Relation::Later;
-                roots.add_other_checkpoint(scope, parent.join(name), has_higher_number);
-            }
+            Relation::Earlier(number) => _ = roots.earlier.insert(parent.join(name), number),
+            Relation::Later => roots.add_higher_checkpoint(scope, parent.join(name)),
             Relation::Same | Relation::Unrelated => {}
         }
     }

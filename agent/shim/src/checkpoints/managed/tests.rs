@@ -13,7 +13,9 @@ use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 use tempfile::TempDir;
+use yard_common::limits::SNAPSHOT_METADATA_PREFIX;
 use yard_runtime::archive::{CHUNK_BYTES, Manifest, manifest_byte_range};
+use yard_runtime::digest::hex;
 
 /// The checkpoint directory as the job sees it.
 const JOB_DIRECTORY: &str = "/run/yard-checkpoint";
@@ -55,6 +57,9 @@ impl Node {
             checkpoint: Some((path.into(), step)),
             restored_at: SystemTime::UNIX_EPOCH,
             has_succeeded: false,
+            keep_count: Some(1),
+            shim_dir: None,
+            position: 0,
         };
         let reported_at = SystemTime::now() + Duration::from_secs(1);
         CaptureInput {
@@ -67,6 +72,7 @@ impl Node {
             uses_chunks: true,
             may_borrow: false,
             shared_count_max: 0,
+            reusable_hashes: Vec::new(),
         }
     }
 
@@ -84,6 +90,7 @@ impl Node {
         let relative_paths = files.iter().map(|path| path.strip_prefix(self.0.path()).unwrap());
         let mut paths: Vec<String> =
             relative_paths.map(|path| path.display().to_string()).collect();
+        paths.retain(|path| !path.starts_with(SNAPSHOT_METADATA_PREFIX));
         paths.sort();
         paths
     }
@@ -93,8 +100,10 @@ impl Node {
 pub(super) fn try_capture(input: &CaptureInput) -> (CaptureOutcome, File) {
     let directory = tempfile::tempdir().unwrap();
     let outcome = capture::capture(input, &File::open(&directory).unwrap()).unwrap();
-    let archive = std::fs::read_dir(&directory).unwrap().next();
-    let archive = archive.map_or_else(tempfile::tempfile, |it| File::open(it.unwrap().path()));
+    let archive = match &outcome {
+        CaptureOutcome::Captured(it) => File::open(directory.path().join(hex(&it.manifest_hash))),
+        _ => tempfile::tempfile(),
+    };
     (outcome, archive.unwrap())
 }
 
@@ -119,7 +128,7 @@ fn restored(input: &CaptureInput) -> Node {
 }
 
 #[test]
-fn a_part_has_sibling_shards_and_companions_but_no_other_checkpoint() {
+fn a_part_has_sibling_shards_and_companions() {
     let node = Node::with_files(&[
         "step-4.rank1.pt",
         "step-5.rank0.pt",
@@ -131,6 +140,48 @@ fn a_part_has_sibling_shards_and_companions_but_no_other_checkpoint() {
     ]);
     let files = restored(&node.input(None, ("step-5.rank0.pt", 5))).files();
     assert_eq!(files, ["latest", "logs/events", "step-5.rank0.pt", "step-5.rank1.pt"]);
+}
+
+#[test]
+fn a_part_has_all_earlier_checkpoints_with_their_times_unless_keep_limits_them() {
+    let names = ["it-10.pt", "it-20.pt", "it-30.pt", "it-40.pt", "it-9.pt"];
+    let node = Node::with_files(&names);
+    let mut input = node.input(Some("it-*.pt"), ("it-30.pt", 30));
+    input.scope.keep_count = Some(2);
+    assert_eq!(restored(&input).files(), ["it-20.pt", "it-30.pt"]);
+    input.scope.keep_count = None;
+    let copy = restored(&input);
+    assert_eq!(copy.files(), ["it-10.pt", "it-20.pt", "it-30.pt", "it-9.pt"]);
+    crate::checkpoints::snapshot::restore_times(copy.0.path(), 0).unwrap();
+    let modified_at = |node: &Node| node.path("it-9.pt").metadata().unwrap().modified().unwrap();
+    assert_eq!(modified_at(&copy), modified_at(&node));
+}
+
+#[test]
+fn a_lightning_part_has_the_earlier_checkpoints_but_no_outdated_last_ckpt() {
+    let names = ["step=1.ckpt", "last.ckpt", "step=2.ckpt", "step=3.ckpt"];
+    let node = Node::with_files(&names);
+    for (seconds, name) in (1..).zip(names) {
+        let time = SystemTime::UNIX_EPOCH + Duration::from_secs(seconds);
+        File::open(node.path(name)).unwrap().set_modified(time).unwrap();
+    }
+    let mut input = node.input(Some("lightning"), ("step=2.ckpt", 2));
+    input.scope.keep_count = None;
+    assert_eq!(restored(&input).files(), ["step=1.ckpt", "step=2.ckpt"]);
+}
+
+#[test]
+fn a_capture_waits_for_a_model_that_is_being_written() {
+    let node = Node::with_files(&["step-1"]);
+    node.write("best.pt", b"PK\x03\x04");
+    let _writer = File::options().append(true).open(node.path("best.pt")).unwrap();
+    let input = node.input(None, ("step-1", 1));
+    assert_eq!(outcome_of(&input), CaptureOutcome::NotReady("best.pt is being written".into()));
+    let reported_at = SystemTime::now() - Duration::from_secs(61);
+    assert!(matches!(
+        outcome_of(&CaptureInput { reported_at, ..input }),
+        CaptureOutcome::Captured(_)
+    ));
 }
 
 #[test]
@@ -152,7 +203,7 @@ fn large_files_are_chunked_and_aligned_only_if_all_agents_can_verify_them() {
     for name in ["s-1/a", "s-1/a-copy"] {
         node.write(name, &large);
     }
-    for (uses_chunks, chunk_count) in [(true, 3), (false, 2)] {
+    for (uses_chunks, chunk_count) in [(true, 4), (false, 3)] {
         let part = capture_part(&CaptureInput { uses_chunks, ..node.input(None, ("s-1", 1)) });
         let manifest_range = manifest_byte_range(&part.bytes, usize::MAX).unwrap().unwrap();
         assert_eq!(manifest_range.end.is_multiple_of(4_096), uses_chunks);
@@ -166,10 +217,12 @@ fn large_files_are_chunked_and_aligned_only_if_all_agents_can_verify_them() {
 
 #[test]
 fn the_first_part_wins_a_conflict() {
-    let [first, second] = ["first", "the second"].map(|text| {
+    let [first, second] = [(0, "first"), (1, "the second")].map(|(position, text)| {
         let node = Node::with_files(&[&format!("s-1/{text}")]);
         node.write("s-1/common", text.as_bytes());
-        capture_part(&node.input(None, ("s-1", 1)))
+        let mut input = node.input(None, ("s-1", 1));
+        input.scope.position = position;
+        capture_part(&input)
     });
     let target = Node::with_files(&[]);
     assert_eq!(target.unpack(&first), None);

@@ -5,11 +5,11 @@
 use super::super::archive_writer::{self, ArchiveWriter, SourceFile};
 use super::grouping::{Group, choose_groups};
 use super::listing::Version;
-use super::state::Store;
 use minicbor::{Decode, Encode};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self};
-use std::io::{self, ErrorKind};
+use std::io;
+use std::path::Path;
 use yard_common::image::Digest;
 use yard_core::checkpoints::{Archive, SharedArchive};
 use yard_runtime::archive::{ContentId, Entry};
@@ -20,10 +20,10 @@ const RECORD_FILE: &str = "last-capture";
 
 /// Where a capture writes.
 #[derive(Clone, Copy)]
-pub(super) struct Destination<'a> {
-    pub(super) writer: ArchiveWriter<'a>,
+pub(in crate::checkpoints) struct Destination<'a> {
+    pub(in crate::checkpoints) writer: ArchiveWriter<'a>,
     /// The shared archives that the node has, and that need not be written again.
-    pub(super) reusable_hashes: &'a [Hash],
+    pub(in crate::checkpoints) reusable_hashes: &'a [Hash],
 }
 
 /// The regular files of a part.
@@ -48,10 +48,10 @@ struct CaptureRecord {
 pub(super) fn write_part(
     (other_entries, part): (&[Entry], PartFiles<'_>),
     shared_count_max: usize,
-    store: &Store,
+    state_directory: &Path,
     destination: Destination<'_>,
 ) -> io::Result<Archive> {
-    let record_path = store.directory.join(RECORD_FILE);
+    let record_path = state_directory.join(RECORD_FILE);
     let bytes = fs::read(&record_path).unwrap_or_default();
     let mut record: CaptureRecord = minicbor::decode(&bytes).unwrap_or_default();
     record.shared.retain(|(archive, _)| destination.reusable_hashes.contains(&archive.hash.0));
@@ -66,11 +66,11 @@ pub(super) fn write_part(
 
     let entry_count = (other_entries.len() + part.files.len()) as u32;
     let Distribution { by_archive, shared_files } =
-        distribute(part, &groups, &new_groups, (store, destination.writer))?;
+        distribute(part, &groups, &new_groups, (state_directory, destination.writer))?;
     let [new_files @ .., own_files] = &by_archive[..] else { unreachable!("one is always added") };
     for (files, versions) in new_files.iter().map(|files| (&files.sources, &files.versions)) {
         let (archive, contents) = destination.writer.write_shared(files)?;
-        check_unchanged(files)?;
+
         record.shared.push((archive, versions.iter().copied().zip(contents).collect()));
     }
     let contents: BTreeMap<&Version, &ContentId> =
@@ -80,7 +80,7 @@ pub(super) fn write_part(
     let own_files = &own_files.sources;
     let SharedArchive { hash, size_bytes } =
         destination.writer.write_part(other_entries, &shared_entries, own_files)?;
-    check_unchanged(own_files)?;
+
     // A truncated record cannot be decoded, which only makes the next capture read all files.
     fs::write(record_path, minicbor::to_vec(&record).map_err(io::Error::other)?)?;
     // Copies of one file have the same archive.
@@ -110,7 +110,7 @@ fn distribute(
     part: PartFiles<'_>,
     groups: &[Group],
     new_groups: &[&Group],
-    (store, writer): (&Store, ArchiveWriter<'_>),
+    (state_directory, writer): (&Path, ArchiveWriter<'_>),
 ) -> io::Result<Distribution> {
     let grouped: BTreeSet<&Version> = groups.iter().flatten().collect();
     let mut unwritten: BTreeMap<Version, usize> = (0..)
@@ -128,12 +128,14 @@ fn distribute(
         if let Some(group_index) = unwritten.remove(&version) {
             places.insert(file.name.clone(), (group_index, version));
             let (name, location) = (file.name.clone(), file.location.clone());
-            sources.push(SourceFile::new(name, location, file.metadata.clone()));
+            let mut source = SourceFile::new(name, location, file.metadata.clone());
+            source.may_grow = file.may_grow;
+            sources.push(source);
         }
         shared_files.push((version, file));
     }
     archive_writer::open_largest(&mut sources);
-    writer.check_free_space(&store.directory, &sources)?;
+    writer.check_free_space(state_directory, &sources)?;
     let mut by_archive: Vec<_> = (0..=new_groups.len()).map(|_| ArchiveFiles::default()).collect();
     for source in sources {
         let place = places.get(&source.name);
@@ -142,13 +144,4 @@ fn distribute(
         files.sources.push(source);
     }
     Ok(Distribution { by_archive, shared_files })
-}
-
-fn check_unchanged(files: &[SourceFile]) -> io::Result<()> {
-    for file in files {
-        if Version::of(&file.open()?.metadata()?) != Version::of(&file.metadata) {
-            return Err(ErrorKind::NotFound.into());
-        }
-    }
-    Ok(())
 }

@@ -1,16 +1,18 @@
 //! Selects the files of this node's part of a snapshot, and has them written to archives.
 //!
-//! **Invariant.** The part has the state files as one scan found them, or the capture fails.
+//! **Invariant.** The part has the state files as one scan found them, or the capture fails. Logs
+//! and outputs may be newer.
 
 use super::super::archive_writer::{self, SourceFile};
 use super::super::integrity;
 use super::archives::{self, Destination, PartFiles};
+use super::database;
 use super::listing::{Entry, Kind, Listing, Version};
 use super::metadata::{EntryMetadata, PartMetadata};
 use super::names;
 use super::plan::Plan;
 use super::retention::{self, Candidate};
-use super::state::{self, Store, Tracking};
+use super::state::{self, Tracking};
 use super::tracker::Tracker;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
@@ -19,7 +21,7 @@ use std::os::unix::ffi::OsStringExt;
 use std::path::{Path, PathBuf};
 use yard_common::limits::SNAPSHOT_METADATA_PREFIX;
 use yard_common::node_event::EventKind;
-use yard_core::checkpoints::{Archive, SharedArchive};
+use yard_core::checkpoints::Archive;
 use yard_runtime::archive::{self, EntryKind};
 
 /// A file that was modified this recently may change again during the capture.
@@ -27,13 +29,17 @@ const RECENT_MS: u64 = 60_000;
 /// The size up to which a recent state file, such as a pointer file, is copied aside first.
 const SMALL_FILE_BYTES_MAX: u64 = 1 << 20;
 
+/// How often a small file of an output is copied, in the hope that it does not change meanwhile.
+const COPY_TRIES_MAX: u32 = 5;
+
 /// The files of a part, as one scan found them.
+#[derive(Default)]
 pub(super) struct Selection {
-    entries: BTreeMap<String, Entry>,
+    pub(super) entries: BTreeMap<String, Entry>,
     /// The names of the entries that are copied as they are, even if they change.
-    log_names: BTreeSet<String>,
-    metadata: PartMetadata,
-    checksum: u32,
+    pub(super) log_names: BTreeSet<String>,
+    pub(super) metadata: PartMetadata,
+    pub(super) checksum: u32,
 }
 
 impl Selection {
@@ -82,22 +88,30 @@ impl Selection {
             history: tracker.history.clone(),
             node_count: plan.node_count,
         };
-        let logs = entries.keys().filter(|name| is_log(tracker, name));
+        let database = tracker.saved_database();
+        let is_saved =
+            |name: &str| database == Some(database::main_file(name)) && !database::is_index(name);
+        let logs = entries.keys().filter(|name| is_log(tracker, name) && !is_saved(name));
         Selection { log_names: logs.cloned().collect(), entries, metadata, checksum }
     }
 
-    /// Writes the archives. Returns `None` if the job has changed a file meanwhile.
+    /// Writes the archives, of which at most `shared_count_max` are shared. Returns `None` if the
+    /// job has changed a file meanwhile.
     pub(super) fn write(
         &self,
         plan: &Plan,
-        store: &Store,
+        (state_directory, shared_count_max): (&Path, usize),
         destination: Destination<'_>,
     ) -> io::Result<Option<Archive>> {
         // A node runs one capture of an assignment at a time. A killed one leaves its copies.
-        let copies = store.directory.join("copies");
+        let copies = state_directory.join("copies");
         let _ = fs::remove_dir_all(&copies);
         fs::create_dir_all(&copies)?;
-        let result = self.write_with_copies(plan, store, &copies, destination);
+        let result = self.regular_files(plan, &copies).and_then(|files| {
+            let other_entries = self.directories_and_links(plan);
+            let part = (&other_entries[..], files);
+            archives::write_part(part, shared_count_max, state_directory, destination)
+        });
         let _ = fs::remove_dir_all(&copies);
         match result {
             Err(error)
@@ -105,25 +119,12 @@ impl Selection {
             {
                 Ok(None)
             }
-            Err(error) => Err(error),
-            Ok(archive) => {
-                store.update(|state| {
-                    state.captured_checksum = self.checksum;
-                    Ok(())
-                })?;
-                Ok(Some(archive))
-            }
+            result => result.map(Some),
         }
     }
 
-    /// Fails with `NotFound` if a file is no longer as it was listed.
-    fn write_with_copies(
-        &self,
-        plan: &Plan,
-        store: &Store,
-        copies: &Path,
-        destination: Destination<'_>,
-    ) -> io::Result<Archive> {
+    /// Fails with `NotFound` if a state file is no longer as it was listed.
+    fn regular_files(&self, plan: &Plan, copies: &Path) -> io::Result<PartFiles<'_>> {
         let now_ms = yard_agent_sys::wall_ms();
         let is_recent = |entry: &Entry| {
             u64::try_from(entry.version.modified_ns / 1_000_000).unwrap_or(0) + RECENT_MS > now_ms
@@ -132,24 +133,27 @@ impl Selection {
         let regular_files = self.entries.iter().filter(|(_, entry)| entry.kind == Kind::File);
         for (index, (name, entry)) in regular_files.enumerate() {
             let is_log = self.log_names.contains(name);
-            let mut location = entry.path();
+            let may_change = is_log || entry.is_output;
             let is_copied =
                 is_recent(entry) && (is_log || entry.version.len <= SMALL_FILE_BYTES_MAX);
-            if is_copied {
-                location = copies.join(index.to_string());
-                match copy_aside(entry, &location, is_log) {
-                    Err(error) if is_log && error.kind() == ErrorKind::NotFound => continue,
-                    result => result.map_err(archive_writer::error_at(Path::new(name)))?,
-                }
-            }
-            let metadata = location.symlink_metadata()?;
-            if !is_copied && Version::of(&metadata) != entry.version {
+            let location = if is_copied { copies.join(index.to_string()) } else { entry.path() };
+            let copy = is_copied.then(|| copy_aside(entry, &location, is_log)).transpose();
+            let found = copy.and_then(|copy| Ok((copy, location.symlink_metadata()?)));
+            let (copied_version, metadata) = match found {
+                Err(error) if may_change && error.kind() == ErrorKind::NotFound => continue,
+                result => result.map_err(archive_writer::error_at(Path::new(name)))?,
+            };
+            let is_as_listed = copied_version.unwrap_or(Version::of(&metadata)) == entry.version;
+            let may_grow = may_change && (is_copied || !integrity::is_written_whole(&location));
+            if !is_as_listed && !may_grow {
                 return Err(ErrorKind::NotFound.into());
             }
-            if !(is_log && is_copied) {
+            if is_as_listed && !(is_log && is_copied) {
                 part.shareable.insert(part.files.len(), (entry.version, name));
             }
-            part.files.push(SourceFile::new(names::to_path(name), location, metadata));
+            let mut file = SourceFile::new(names::to_path(name), location, metadata);
+            file.may_grow = may_grow;
+            part.files.push(file);
         }
         if !self.entries.is_empty() || !self.metadata.deleted.is_empty() {
             let name = format!("{SNAPSHOT_METADATA_PREFIX}{}", plan.position);
@@ -157,9 +161,7 @@ impl Selection {
             fs::write(&location, minicbor::to_vec(&self.metadata).map_err(io::Error::other)?)?;
             part.files.push(SourceFile::new(name.into(), location.clone(), location.metadata()?));
         }
-        let shared_count_max = SharedArchive::count_max(plan.node_count as usize);
-        let other_entries = self.directories_and_links(plan);
-        archives::write_part((&other_entries, part), shared_count_max, store, destination)
+        Ok(part)
     }
 
     fn directories_and_links(&self, plan: &Plan) -> Vec<archive::Entry> {
@@ -219,18 +221,23 @@ fn ancestors(name: &str) -> impl Iterator<Item = &str> {
     name.match_indices('/').map(|(end, _)| &name[..end])
 }
 
-/// Copies a file that may change soon. Fails with `NotFound` if it has, unless it is a log.
-fn copy_aside(entry: &Entry, destination: &Path, is_log: bool) -> io::Result<()> {
-    let source = integrity::open_nonblocking(&entry.path())?;
-    let metadata = source.metadata()?;
-    let mut copy = File::create(destination)?;
-    copy.set_permissions(metadata.permissions())?;
-    io::copy(&mut (&source).take(metadata.len()), &mut copy)?;
-    if is_log || Version::of(&source.metadata()?) == entry.version {
-        Ok(())
-    } else {
-        Err(ErrorKind::NotFound.into())
+/// Copies a file that may change soon, and returns its version after the copy.
+fn copy_aside(entry: &Entry, destination: &Path, is_log: bool) -> io::Result<Version> {
+    let mut version = entry.version;
+    for _ in 0..if entry.is_output && !is_log { COPY_TRIES_MAX } else { 1 } {
+        let source = integrity::open_nonblocking(&entry.path())?;
+        let metadata = source.metadata()?;
+        let _ = fs::remove_file(destination);
+        let mut copy = File::create(destination)?;
+        copy.set_permissions(metadata.permissions())?;
+        io::copy(&mut (&source).take(metadata.len()), &mut copy)?;
+        version = Version::of(&source.metadata()?);
+        // A file that is overwritten is empty for a moment.
+        if version == Version::of(&metadata) && (version.len > 0 || entry.version.len == 0) {
+            break;
+        }
     }
+    Ok(version)
 }
 
 /// Makes an absolute target relative if it is in the same root as its symlink, so that the link

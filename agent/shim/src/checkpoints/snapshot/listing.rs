@@ -43,7 +43,8 @@ pub(super) struct Entry {
     /// The entry's path on the node, as [`names::to_text`] converts it.
     #[n(3)]
     pub(super) location: String,
-    /// Whether the entry is preserved only because it belongs to an output.
+    /// Whether the entry is no part of a save: it belongs to an output, or is next to a reported
+    /// checkpoint.
     #[n(4)]
     pub(super) is_output: bool,
 }
@@ -112,7 +113,7 @@ impl Entry {
     pub(super) fn extends(&self, version: Version, content: Content) -> bool {
         version.inode == self.version.inode
             && (1..self.version.len).contains(&version.len)
-            && !content.is_written_whole
+            && !(content.is_written_whole && content.is_binary)
             && self.read_edges(version.len).is_some_and(|(_, edges)| Some(edges) == content.edges)
     }
 
@@ -210,7 +211,10 @@ pub(super) fn open_for_writing(files: &[(&String, &Entry)]) -> BTreeSet<String> 
     const WRITABLE: u32 = 0o200;
     let mut by_file_name: BTreeMap<&str, Vec<_>> = BTreeMap::new();
     for (name, entry) in files {
-        by_file_name.entry(names::last_component(name)).or_default().push((name, entry.version));
+        by_file_name
+            .entry(names::last_component(&entry.location))
+            .or_default()
+            .push((name, entry.version));
     }
     let list = |directory: &Path| fs::read_dir(directory).into_iter().flatten().flatten();
     let uid = nix::unistd::geteuid().as_raw();

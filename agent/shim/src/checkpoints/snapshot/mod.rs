@@ -7,6 +7,8 @@
 //! - `capture` selects a part, without the saves that `retention` omits. `restore` puts a snapshot
 //!   back in place. `metadata` is what they exchange in addition to the files.
 //! - `archives` writes a part, with the shared archives that `grouping` chooses.
+//! - `database` finds commits to SQLite databases.
+//! - `reported` writes the parts of jobs without `checkpoint.path` in the same way.
 //! - `unpreserved` finds models that are saved elsewhere.
 //!
 //! All of this runs as the job's user: `restore` as a prepare step, and the rest in
@@ -15,12 +17,14 @@
 mod archives;
 mod burst;
 mod capture;
+mod database;
 mod grouping;
 mod history;
 mod listing;
 mod metadata;
 mod names;
 mod plan;
+mod reported;
 mod restore;
 mod retention;
 mod state;
@@ -29,15 +33,17 @@ mod tests;
 mod tracker;
 mod unpreserved;
 
+pub(super) use archives::Destination;
 pub(crate) use names::save_number;
 pub(super) use plan::enter_writable_layer;
 pub use plan::name_of;
-pub(crate) use plan::{OUTPUTS_NAME, Plan, Root};
+pub(crate) use plan::{HIDDEN_OUTPUTS_NAME, OUTPUTS_NAME, Plan, Root};
+pub(super) use reported::ReportedPart;
+pub(super) use restore::restore_times;
 pub(super) use retention::mentions;
 
 use super::archive_writer::ArchiveWriter;
 use super::cross_node_reads;
-use archives::Destination;
 use capture::Selection;
 use listing::{Kind, Listing};
 use minicbor::{Decode, Encode};
@@ -51,7 +57,7 @@ use std::time::{Duration, Instant, SystemTime};
 use tracker::{Owner, Tracker};
 use yard_agent_sys::boot_clock_ms;
 use yard_common::node_event::{EventKind, NodeEvent};
-use yard_core::checkpoints::{Archive, Evidence, PartSave, ResumeCheck};
+use yard_core::checkpoints::{Archive, Evidence, PartSave, ResumeCheck, SharedArchive};
 use yard_runtime::digest::Hash;
 
 /// The shortest pause between two scans, and the one while a save is in progress.
@@ -397,12 +403,19 @@ fn try_capture(
     let (archive, mut part_save): (_, PartSave) = match selected {
         Err(cause) => return Ok(SnapshotCapture::NotReady(cause)),
         Ok((None, part_save)) => (None, part_save),
-        Ok((Some(selection), part_save)) => match selection.write(plan, store, destination)? {
-            Some(archive) => (Some(archive), part_save),
-            None => {
+        Ok((Some(selection), part_save)) => {
+            let shared_count_max = SharedArchive::count_max(plan.node_count as usize);
+            let archive =
+                selection.write(plan, (&store.directory, shared_count_max), destination)?;
+            if archive.is_none() {
                 return Ok(SnapshotCapture::NotReady("the job keeps changing its files".into()));
             }
-        },
+            store.update(|state| {
+                state.captured_checksum = selection.checksum;
+                Ok(())
+            })?;
+            (archive, part_save)
+        }
     };
     if let Some(save) = &mut part_save.save {
         save.age_ms += clock().saturating_sub(scanned_at_ms);

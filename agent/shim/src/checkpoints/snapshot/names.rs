@@ -11,31 +11,9 @@ use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::{Path, PathBuf};
 
 /// The extensions of files that a program writes all the time, or that are no training state.
-const LOG_EXTENSIONS: [&str; 24] = [
-    "csv",
-    "db",
-    "db-journal",
-    "db-shm",
-    "db-wal",
-    "err",
-    "gif",
-    "html",
-    "jpeg",
-    "jpg",
-    "jsonl",
-    "lock",
-    "log",
-    "mp4",
-    "out",
-    "pdf",
-    "pid",
-    "png",
-    "sqlite",
-    "svg",
-    "tsv",
-    "wandb",
-    "wav",
-    "webp",
+const LOG_EXTENSIONS: [&str; 21] = [
+    "csv", "db", "err", "gif", "html", "jpeg", "jpg", "jsonl", "lock", "log", "mp4", "out", "pdf",
+    "pid", "png", "sqlite", "svg", "tsv", "wandb", "wav", "webp",
 ];
 /// Directories of experiment trackers.
 const LOG_DIRECTORIES: [&str; 3] = [".aim", "mlruns", "wandb"];
@@ -124,7 +102,7 @@ pub(super) fn join(directory: &str, name: &str) -> String {
 
 /// Whether the name is that of a log, an image or a tracker's file.
 pub(super) fn is_log(name: &str) -> bool {
-    let file_name = last_component(name);
+    let file_name = last_component(super::database::main_file(name));
     let extension = file_name.rsplit_once('.').map_or("", |(_, extension)| extension);
     LOG_EXTENSIONS.contains(&extension)
         || file_name.contains("tfevents")

@@ -10,6 +10,9 @@ use yard_common::spec::policy::CheckpointFormat;
 
 /// The directory of a snapshot that has the outputs which are not below the working directory.
 pub(crate) const OUTPUTS_NAME: &str = ".yard-outputs";
+/// The same for all outputs of a job without `checkpoint.path`. Downloads omit names with this
+/// prefix.
+pub(crate) const HIDDEN_OUTPUTS_NAME: &str = ".yard-snapshot-outputs";
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Plan {
@@ -33,6 +36,16 @@ pub(crate) struct Plan {
     pub(crate) is_resumed: bool,
     /// Whether the job has `checkpoint.resume_args` or `resume_flag`.
     pub(crate) has_resume_arguments: bool,
+    /// For a job without `checkpoint.path`, the directory in which its checkpoint is restored. Only
+    /// the outputs are moved from there.
+    #[serde(default)]
+    pub(crate) restore_directory: Option<PathBuf>,
+    /// Whether the outputs start empty, because the checkpoint is of a job that has succeeded.
+    #[serde(default)]
+    pub(crate) has_new_outputs: bool,
+    /// Whether a commit to a database counts as a save.
+    #[serde(default)]
+    pub(crate) saves_databases: bool,
 }
 
 /// A preserved file or directory.

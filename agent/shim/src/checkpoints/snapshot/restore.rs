@@ -3,10 +3,11 @@
 
 use super::super::archive_writer::error_at;
 use super::super::managed::Directories;
+use super::database::Commits;
 use super::listing::{Content, Listing};
 use super::metadata::{EntryMetadata, PartMetadata};
 use super::names;
-use super::plan::{OUTPUTS_NAME, Plan, Root};
+use super::plan::{HIDDEN_OUTPUTS_NAME, OUTPUTS_NAME, Plan, Root};
 use super::state::{self, STATE_DIR, Store, Tracking, UNREAD_SECONDS, WITNESS_DIR};
 use super::tracker::{Owner, RestoredSave, TrackedFile};
 use crate::file_clock::wait_for_tick;
@@ -34,13 +35,20 @@ struct Restored {
 }
 
 pub(super) fn restore(plan: &Plan, shim_dir: &Path, now_ms: u64) -> io::Result<()> {
-    let unpacked = Directories::root_on_node(shim_dir);
+    let unpacked =
+        plan.restore_directory.clone().unwrap_or_else(|| Directories::root_on_node(shim_dir));
     let store = Store::of(shim_dir);
     fs::create_dir_all(&store.directory)?;
-    let parts = read_parts(plan, &unpacked)?;
-    let restored = move_into_place(plan, &unpacked, &parts)?;
-    apply_metadata(&restored, &store)?;
-
+    let (mut parts, mut restored) = (Vec::new(), BTreeMap::new());
+    if plan.is_resumed {
+        parts = read_parts(plan.position, &unpacked)?;
+        for (position, _) in &parts {
+            fs::remove_file(unpacked.join(format!("{SNAPSHOT_METADATA_PREFIX}{position}")))?;
+        }
+        restored = move_into_place(plan, &unpacked, &parts)?;
+        let _ = fs::remove_dir_all(unpacked.join(HIDDEN_OUTPUTS_NAME));
+        apply_metadata(&restored, &store.directory)?;
+    }
     let mut state = Tracking { started_wall_ms: yard_agent_sys::wall_ms(), ..Tracking::default() };
     let tracker = &mut state.tracker;
     let listing = Listing::read(plan)?;
@@ -57,6 +65,9 @@ pub(super) fn restore(plan: &Plan, shim_dir: &Path, now_ms: u64) -> io::Result<(
         };
         tracker.files.insert(name.clone(), tracked);
     }
+    let examined_ns = listing.files().map(|(_, entry)| entry.version.modified_ns).max();
+    tracker.commits =
+        plan.saves_databases.then(|| Commits { examined_ns: examined_ns.unwrap_or(0), last: None });
     // The first scan finds these files missing, so that later snapshots record their deletion too.
     for (name, modified_ns) in parts.iter().flat_map(|(_, part)| &part.deleted) {
         let restored_ns = restored.get(name).and_then(|file| Some(file.metadata?.modified_ns));
@@ -85,8 +96,23 @@ pub(super) fn restore(plan: &Plan, shim_dir: &Path, now_ms: u64) -> io::Result<(
     store.write(&state)
 }
 
+/// Gives the files of a checkpoint that is restored in `directory` their modes and times.
+pub(in crate::checkpoints) fn restore_times(directory: &Path, position: u32) -> io::Result<()> {
+    let mut restored = BTreeMap::new();
+    let entries = read_parts(position, directory)?.into_iter().flat_map(|(_, part)| part.entries);
+    for (name, metadata) in entries.filter(|(name, _)| !name.starts_with(HIDDEN_OUTPUTS_NAME)) {
+        let path = directory.join(names::to_path(&name));
+        // With `restore: own`, some files are missing.
+        if path.symlink_metadata().is_ok() {
+            let file = Restored { path, owner: Owner::ThisNode, metadata: Some(metadata) };
+            restored.entry(name).or_insert(file);
+        }
+    }
+    apply_metadata(&restored, directory)
+}
+
 /// The metadata of each part with its position, in the order in which the parts were unpacked.
-fn read_parts(plan: &Plan, unpacked: &Path) -> io::Result<Vec<(u32, PartMetadata)>> {
+fn read_parts(own_position: u32, unpacked: &Path) -> io::Result<Vec<(u32, PartMetadata)>> {
     let mut parts = Vec::new();
     for entry in fs::read_dir(unpacked)? {
         let path = entry?.path();
@@ -94,10 +120,9 @@ fn read_parts(plan: &Plan, unpacked: &Path) -> io::Result<Vec<(u32, PartMetadata
         let position = name.strip_prefix(SNAPSHOT_METADATA_PREFIX);
         if let Some(position) = position.and_then(|text| text.parse::<u32>().ok()) {
             parts.push((position, minicbor::decode(&fs::read(&path)?).map_err(io::Error::other)?));
-            fs::remove_file(&path)?;
         }
     }
-    parts.sort_by_key(|(position, _)| super::unpack_order(*position, plan.position));
+    parts.sort_by_key(|(position, _)| super::unpack_order(*position, own_position));
     Ok(parts)
 }
 
@@ -111,7 +136,14 @@ fn move_into_place(
     while let Some((directory_name, directory)) = pending.pop() {
         for entry in fs::read_dir(&directory)?.collect::<io::Result<Vec<_>>>()? {
             let name = names::join(&directory_name, &names::to_text(&entry.file_name()));
-            if name == STATE_DIR {
+            let is_skipped = match plan.restore_directory {
+                Some(_) => names::below(&name, HIDDEN_OUTPUTS_NAME).is_none(),
+                None => {
+                    name == STATE_DIR
+                        || names::last_component(&name).starts_with(SNAPSHOT_METADATA_PREFIX)
+                }
+            };
+            if is_skipped {
                 continue;
             }
             let is_directory = entry.file_type()?.is_dir();
@@ -124,9 +156,14 @@ fn move_into_place(
             let is_own = position.unwrap_or(0) == plan.position;
             let root = plan.locate(&name);
             let is_output = root.as_ref().is_some_and(|root| root.is_output);
-            let is_other_output = names::below(&name, OUTPUTS_NAME).is_some() && !is_output;
+            let is_other_output = !is_output
+                && (plan.restore_directory.is_some()
+                    || names::below(&name, OUTPUTS_NAME).is_some());
             // Each node stores its own files of an output. The parents of a root are in no part.
-            if is_output && !is_own || is_other_output || is_directory && part.is_none() {
+            if is_output && (!is_own || plan.has_new_outputs)
+                || is_other_output
+                || is_directory && part.is_none()
+            {
                 continue;
             }
             let root = root.ok_or_else(|| {
@@ -174,8 +211,8 @@ fn place(source: &Path, destination: &Path, is_directory: bool) -> io::Result<()
 
 /// Sets modes and times. Scripts find their newest checkpoint by its modification time, or by its
 /// change time. The latter cannot be set, so the entries are changed from the oldest to the newest.
-fn apply_metadata(restored: &BTreeMap<String, Restored>, store: &Store) -> io::Result<()> {
-    let clock = File::open(&store.directory)?;
+fn apply_metadata(restored: &BTreeMap<String, Restored>, clock: &Path) -> io::Result<()> {
+    let clock = File::open(clock)?;
     let mut entries: Vec<&Restored> = restored.values().collect();
     entries.sort_by_key(|entry| entry.metadata.map(|metadata| metadata.modified_ns));
     for (index, Restored { path, metadata, .. }) in entries.iter().enumerate() {

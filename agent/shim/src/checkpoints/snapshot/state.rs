@@ -16,9 +16,10 @@ use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use yard_agent_base::shim_dir::RANKS_ENDING_FILE;
+use yard_agent_base::shim_dir::{CAPTURE_STATE_DIR, RANKS_ENDING_FILE};
 
-/// The directory of the state, in the assignment's checkpoint directory.
+/// The directory of the state, in the assignment's checkpoint directory, unless the agent has
+/// created a [`CAPTURE_STATE_DIR`].
 pub(super) const STATE_DIR: &str = ".yard-state";
 const STATE_FILE: &str = "state";
 /// The directory with hard links to restored files. Their access times show whether the job has
@@ -62,8 +63,10 @@ pub(super) struct Store {
 
 impl Store {
     pub(super) fn of(shim_dir: &Path) -> Store {
+        let separate = Some(shim_dir.join(CAPTURE_STATE_DIR)).filter(|path| path.is_dir());
         Store {
-            directory: Directories::root_on_node(shim_dir).join(STATE_DIR),
+            directory: separate
+                .unwrap_or_else(|| Directories::root_on_node(shim_dir).join(STATE_DIR)),
             ranks_ending_file: shim_dir.join(RANKS_ENDING_FILE),
         }
     }
@@ -124,6 +127,7 @@ impl Store {
             }
         }
         tracker.handle_timeouts(now_ms);
+        tracker.record_commits(&listing, now_ms);
         Ok(listing)
     }
 

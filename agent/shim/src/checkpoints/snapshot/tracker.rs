@@ -1,4 +1,4 @@
-//! Decides from a sequence of scans when a program has finished a save. This module does no I/O.
+//! Decides from a sequence of scans when a program has finished a save.
 //!
 //! A file is either a *log*, which never triggers or delays a snapshot, or a *state file*. The
 //! rules:
@@ -9,8 +9,9 @@
 //! 3. A save is finished unless it lacks a slot that all recent saves had, or a file has shrunk.
 
 use super::burst::Burst;
+use super::database::Commits;
 use super::history::{Comparison, History, SavedFile};
-use super::listing::{Content, Version};
+use super::listing::{Content, Listing, Version};
 use super::names;
 use minicbor::{Decode, Encode};
 use std::cmp::Ordering;
@@ -70,6 +71,9 @@ pub(super) struct Tracker {
     #[n(13)]
     #[cbor(default)]
     pub(super) notes: BTreeMap<String, NodeEvent>,
+    /// `None` unless a commit to a database counts as a save.
+    #[n(14)]
+    pub(super) commits: Option<Commits>,
 }
 
 #[derive(Clone, Copy, Debug, Encode, Decode)]
@@ -292,6 +296,23 @@ impl Tracker {
         }
     }
 
+    /// The database in which the job keeps its state, if it has made no other save.
+    pub(super) fn saved_database(&self) -> Option<&str> {
+        let (name, _) = self.commits.as_ref()?.last.as_ref()?;
+        self.newest.finished_at_ms.is_none().then_some(name)
+    }
+
+    /// Makes a snapshot due of a database that has changed, unless the job saves other files.
+    pub(super) fn record_commits(&mut self, listing: &Listing, now_ms: u64) {
+        let may_be_due = self.newest.finished_at_ms.is_none()
+            && self.burst.is_none()
+            && self.due.is_none_or(|(_, at_ms)| now_ms >= at_ms + CONTINUOUS_INTERVAL_MS);
+        if may_be_due && self.commits.as_mut().is_some_and(|it| it.update(listing, now_ms)) {
+            self.sequence += 1;
+            self.due = Some((self.sequence, now_ms));
+        }
+    }
+
     /// Describes the files as they are now; an error says why they cannot be captured yet.
     pub(super) fn describe(&self, has_format: bool, now_ms: u64) -> Result<PartSave, String> {
         if self.burst.as_ref().is_some_and(|burst| !burst.is_between_saves) {
@@ -324,7 +345,9 @@ impl Tracker {
         let is_index = |name: &&str| path.is_some() && name.strip_suffix(".index") == path;
         let path = declared_name.as_deref().filter(|name| !is_index(name)).or(path);
         let path = path.or(self.history.resume_path(|_| true));
-        let save = path.zip(*finished_at_ms).map(|(path, finished_at_ms)| NodeSave {
+        let commit = self.commits.as_ref().and_then(|commits| commits.last.as_ref());
+        let commit = commit.map(|(name, at_ms)| (name.as_str(), *at_ms));
+        let save = path.zip(*finished_at_ms).or(commit).map(|(path, finished_at_ms)| NodeSave {
             path: path.into(),
             evidence,
             age_ms: now_ms.saturating_sub(finished_at_ms),

@@ -1,5 +1,5 @@
 //! Warns that a task's outputs lack what its earlier attempts wrote. Each attempt starts with empty
-//! outputs, unless snapshots restore them.
+//! outputs, unless a managed checkpoint restores them.
 
 use crate::api::Api;
 use crate::api::shared::read::View;
@@ -15,7 +15,7 @@ use yard_proto::v1;
 /// How many of the most recent attempts are checked. Each costs a request to its nodes.
 const CHECKED_ATTEMPTS_MAX: usize = 8;
 
-const FIX: &str = "To keep outputs between attempts, use checkpoint.path";
+const FIX: &str = "To keep outputs between attempts, set checkpoint without a dir";
 
 impl Api {
     /// One warning for each output that an earlier attempt wrote to, and one for the attempts whose
@@ -35,10 +35,9 @@ impl Api {
         };
         let stored_outputs = spec.outputs.0.iter().filter(|(_, output)| output.is_stored());
         let names: Vec<&str> = stored_outputs.map(|(name, _)| name.as_str()).collect();
-        let (attempts, has_checkpoint) = self.earlier_attempts(id, task, status.attempt);
-        // A program with `checkpoint.dir` need not report its checkpoints.
-        let has_resumed =
-            has_checkpoint || spec.checkpoint.is_some() && !job.compiled.has_managed_checkpoints();
+        let attempts = self.earlier_attempts(id, task, status.attempt);
+        // With `checkpoint.dir`, the training continues but the outputs start empty.
+        let has_resumed = spec.checkpoint.is_some() && !job.compiled.has_managed_checkpoints();
         if names.is_empty() || !has_resumed && status.phase != TaskPhase::Succeeded {
             return Vec::new();
         }
@@ -59,30 +58,28 @@ impl Api {
         names.into_iter().filter_map(warning_for).chain(unreadable).collect()
     }
 
-    /// The attempts before `current` whose ranks have started, newest first, and whether any of
-    /// them has reported a checkpoint.
+    /// The attempts before `current` whose ranks have started, newest first.
     fn earlier_attempts(
         &self,
         job: JobId,
         task: TaskIndex,
         current: AttemptNumber,
-    ) -> (Vec<AttemptNumber>, bool) {
-        let (mut attempts, mut has_checkpoint) = (Vec::new(), false);
+    ) -> Vec<AttemptNumber> {
+        let mut attempts = Vec::new();
         for attempt in (1..current.0).rev().map(AttemptNumber) {
             // Older attempts are forgotten first.
             let Some((_, record)) = self.attempts.find_attempt(job, task, attempt) else { break };
-            has_checkpoint |=
-                record.activity.is_some_and(|activity| !activity.checkpoints.is_empty());
+
             if !record.attempt_starts.is_empty() && attempts.len() < CHECKED_ATTEMPTS_MAX {
                 attempts.push(attempt);
             }
         }
-        (attempts, has_checkpoint)
+        attempts
     }
 }
 
-/// The warning for one output. `last_rows` are given for a task that started from the beginning
-/// again. Its last attempt repeats the work, so only an attempt with more files counts.
+/// The warning for one output. `last_rows` are given for a task whose last attempt has restored its
+/// outputs or repeated the work. Then only an attempt with more files counts.
 fn omitted_files_warning(
     selector: &str,
     name: &str,

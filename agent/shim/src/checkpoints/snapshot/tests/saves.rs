@@ -342,3 +342,32 @@ fn a_node_that_wrote_only_a_configuration_has_no_save_after_a_restore_either() {
         assert_eq!(resumed.parts[0].save, None, "{name}");
     }
 }
+
+#[test]
+fn a_log_in_json_is_no_save() {
+    let mut node = Node::start();
+    node.write_text("out/scalars.json", "{\"loss\": 9}\n");
+    for _ in 0..5 {
+        node.wait(4_500);
+        node.append("out/scalars.json", "{\"loss\": 1}\n");
+    }
+    assert_eq!(node.evidence(), []);
+}
+
+#[test]
+fn commits_to_an_open_database_are_saves_until_the_job_saves_other_files() {
+    let mut node = Node::with_plan(|plan| plan.saves_databases = true).restored_from(&[]);
+    node.write_text("out/state.db", "SQLite format 3\0");
+    let journal = node.create("out/state.db-wal");
+    for _ in 0..12 {
+        node.write_to(&journal, b"\0c");
+        node.wait(1_000);
+    }
+    node.wait(10_000);
+    assert_eq!((node.parts.len(), &*node.last_save().path), (4, "out/state.db"));
+    assert_eq!(node.resumed().read("out/state.db-wal"), "c".repeat(12));
+    node.save(&["out/model"], "1");
+    node.write_to(&journal, b"\0c");
+    node.wait(10_000);
+    assert_eq!((node.parts.len(), &*node.last_save().path), (5, "out/model"));
+}
