@@ -90,10 +90,9 @@ impl Fixture {
         self.cluster.yard(&["suspend", job]).run_ok();
         await_true("the job has stopped", || show()["state"] == "Queued");
         let archives = await_some("the node has copied the job's files", || {
-            Some(checkpoint_archives(&self.cluster.dev_path("n1"))).filter(|it| !it.is_empty())
+            Some(checkpoint_archives(&self.cluster.dev_path("n1"))).filter(|it| it.len() == 2)
         });
-        assert_eq!(archives.len(), 1);
-        fs::remove_file(&archives[0]).unwrap();
+        archives.iter().for_each(|archive| fs::remove_file(archive).unwrap());
     }
 
     /// Resumes a job, waits until it has succeeded, and returns the result of `yard logs`.
@@ -151,7 +150,7 @@ fn check_checkpoint_resumes_and_is_deleted(kind: BucketKind) {
     let fixture = Fixture::start(kind, NO_EXTRA_SETTINGS);
     let job = fixture.submit_training_job();
     fixture.suspend_and_erase_node_copy(&job);
-    assert_eq!(fixture.chunks_of(&job).len(), 3);
+    assert_eq!(fixture.chunks_of(&job).len(), 4, "three of the weights, and one of the rest");
     fixture.assert_coordinators_have_only_stubs();
     fixture.resume_and_read_logs(&job).assert_stdout_has(&["resumed 7"]);
     let logs = fixture.log_of("n1") + &fixture.log_of(COORDINATOR);

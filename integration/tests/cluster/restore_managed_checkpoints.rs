@@ -383,9 +383,11 @@ fn checkpoints_and_outputs_are_listed_and_extracted_from_the_bucket_alone() {
 #[ignore = "slow: needs an S3 server"]
 fn a_missing_index_is_written_and_is_deleted_with_its_object() {
     let (fixture, server) = Fixture::start_with_bucket(1);
+    // Earlier versions wrote no indexes, and no shared archives for large files.
+    let job_file = TRAINING_JOB_YAML.replace("seq 400000", "seq 4");
+    fs::write(fixture.0.home.work_dir().join("job.yaml"), job_file).unwrap();
     let job = fixture.0.submit(&["job.yaml"]);
     fixture.save(10, &[job]);
-    // Earlier versions wrote no indexes.
     server.index_paths().iter().for_each(|path| server.delete(path));
     let item = fixture.bucket_items().remove(0);
     assert_eq!((&item["content"], &item["job_id"]), (&json!("unknown"), &json!(job)));

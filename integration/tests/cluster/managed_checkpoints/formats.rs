@@ -70,13 +70,16 @@ fn a_late_shard_is_copied_and_a_deleted_checkpoint_is_deleted_on_all_nodes() {
         let path = cluster.home.work_dir().join(format!("go-{rank}-{step}"));
         fs::write(path, "").expect("the disk has free space");
     };
-    let safe_bytes = || show(&cluster.home, &job)["managed_checkpoints"]["size_bytes"].as_u64();
+
     for step in 1..=3 {
         allow(0, step);
         await_durable_step(&cluster.home, &job, step);
-        let bytes_without_shard = safe_bytes();
+
         allow(1, step);
-        await_true("the late shard is safe", || safe_bytes() > bytes_without_shard);
+        let shard = format!("{job}:checkpoint/s-{step}/rank1");
+        await_true("the late shard is copied", || {
+            cluster.yard(&["files", "cat", &shard]).run().exit_code == 0
+        });
     }
     await_true("both nodes have deleted step 1", || {
         cluster.yard(&["logs", &job]).run().stdout.matches("pruned").count() == 2
