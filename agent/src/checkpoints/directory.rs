@@ -64,9 +64,7 @@ impl CheckpointDirectory {
             log_dir: paths.attempt_logs(shim_input.assignment.job, task, attempt),
             agent_executable: agent_executable.into(),
             format: settings.format.clone(),
-            // In `published` mode, the next attempt saves elsewhere, and would drop older ones.
-            keep_count: (settings.managed.and_then(|managed| managed.keep_count))
-                .or(settings.is_published_mode.then_some(1)),
+            keep_count: settings.managed.and_then(|managed| managed.keep_count),
             first_snapshot_name: settings
                 .snapshots
                 .as_ref()
@@ -137,10 +135,16 @@ impl CheckpointDirectory {
         let _ = file.and_then(|file| file.set_modified(SystemTime::now()));
     }
 
-    /// Whether the job has only a `checkpoint.format`, and so may cause the events of
-    /// [`super::late_files`].
+    /// Whether the job may cause the events of [`super::late_files`].
     pub(crate) fn may_have_late_files(&self) -> bool {
-        self.format.is_some() && self.first_snapshot_name.is_none()
+        let launch = self.shim_input.assignment.launch.as_ref();
+        let has_outputs = launch.is_some_and(|launch| !launch.outputs.is_empty());
+        self.first_snapshot_name.is_none() && (self.has_format() || has_outputs)
+    }
+
+    /// Whether the job has a `checkpoint.format`.
+    pub(crate) fn has_format(&self) -> bool {
+        self.format.is_some()
     }
 
     /// Whether large files are hashed in chunks, because all who may read them can verify those.

@@ -1,16 +1,16 @@
-//! Watches the last captured checkpoint of a job with only `checkpoint.format`
+//! Watches the last captured checkpoint of a job without `checkpoint.path`
 //! (docs/adr/checkpoints.md).
 //!
-//! The format shows when one rank has finished a save. Another rank may write its file after the
-//! capture, and the cluster then copies the checkpoint again. The same checks tell the other nodes
-//! which checkpoints rank 0 has deleted.
+//! A `checkpoint.format` shows when one rank has finished a save. Another rank may write its file
+//! after the capture, and the cluster then copies the checkpoint again. It also does so for outputs
+//! that follow the save. The same checks tell the other nodes which checkpoints rank 0 has deleted.
 
 use super::{CheckpointDirectory, NodeCheckpoints, report};
 use crate::cluster::Cluster;
 use serde::{Deserialize, Serialize};
 use std::time::{Duration, SystemTime};
 use tokio::time::{Instant, sleep};
-use yard_agent_shim::checkpoints::managed::{Recheck, Request};
+use yard_agent_shim::checkpoints::managed::{NewOutputs, Recheck, Request};
 use yard_core::agent::AssignmentId;
 use yard_core::checkpoints::CheckpointEvent;
 use yard_runtime::digest::Hash;
@@ -19,9 +19,9 @@ use yard_runtime::digest::Hash;
 const CHECK_INTERVAL_MIN: Duration = Duration::from_secs(1);
 /// The ratio of the time since the capture to the pause between two checks.
 const AGE_TO_PAUSE_RATIO: u32 = 10;
-/// How long after its capture a checkpoint is checked.
-const WATCH_DURATION: Duration = Duration::from_secs(10 * 60);
-/// How many further copies of one checkpoint a node requests. A log in it would change forever.
+
+/// How many further copies of one checkpoint a node requests, except for models in its
+/// outputs. A log would change forever.
 const COPIES_MAX: u32 = 3;
 
 /// A part that this node has captured.
@@ -44,7 +44,7 @@ struct Watch {
     part: CapturedPart,
     next_check_at: Instant,
     /// The fingerprint of the late files at the last check.
-    late_fingerprint: Option<Hash>,
+    late_fingerprint: Option<(Hash, Option<NewOutputs>)>,
     has_requested_copy: bool,
     /// How many copies this node has requested of the part's step.
     copy_count: u32,
@@ -66,19 +66,24 @@ pub(crate) async fn watch(
         let previous = current.take();
         let watch = current.insert(Watch::of(part, previous));
         let age = watch.part.finished_at.elapsed().unwrap_or_default();
-        if age > WATCH_DURATION || Instant::now() < watch.next_check_at {
+        if Instant::now() < watch.next_check_at {
             continue;
         }
         let Some((is_late, recheck)) = check(checkpoints, directory, id, &watch.part).await else {
             continue;
         };
-        let late_fingerprint = is_late.then_some(recheck.fingerprint);
+        let has_model = recheck.new_outputs.is_some_and(|outputs| outputs.has_model);
+        // A program that reports its checkpoints can write its other outputs before that.
+        let is_late =
+            is_late || has_model || recheck.new_outputs.is_some() && directory.has_format();
+        let late_fingerprint = is_late.then_some((recheck.fingerprint, recheck.new_outputs));
         let has_settled = late_fingerprint == watch.late_fingerprint;
         watch.late_fingerprint = late_fingerprint;
         if has_settled {
             watch.next_check_at = Instant::now() + age / AGE_TO_PAUSE_RATIO;
         }
-        if is_late && has_settled && !watch.has_requested_copy && watch.copy_count < COPIES_MAX {
+        let may_copy = !watch.has_requested_copy && (has_model || watch.copy_count < COPIES_MAX);
+        if is_late && has_settled && may_copy {
             watch.has_requested_copy = true;
             watch.copy_count += 1;
             report(cluster, CheckpointEvent::LateFiles { allocation, step: watch.part.step }).await;
@@ -91,15 +96,17 @@ pub(crate) async fn watch(
     }
 }
 
-/// Requests another copy if the ranks have exited with files that the last one lacks.
+/// Requests another copy if the ranks have exited with files that the last one lacks. Outputs count
+/// only if `has_failed`.
 pub(crate) async fn check_after_exit(
     cluster: &Cluster,
     checkpoints: &NodeCheckpoints,
     directory: &CheckpointDirectory,
-    id: AssignmentId,
+    (id, has_failed): (AssignmentId, bool),
 ) {
     if let Some(part) = directory.captured_part().filter(|_| directory.may_have_late_files())
-        && let Some((true, _)) = check(checkpoints, directory, id, &part).await
+        && let Some((is_late, recheck)) = check(checkpoints, directory, id, &part).await
+        && (is_late || has_failed && recheck.new_outputs.is_some())
     {
         let event = CheckpointEvent::LateFiles { allocation: id.allocation, step: part.step };
         report(cluster, event).await;
@@ -119,8 +126,8 @@ impl Watch {
     }
 }
 
-/// Lists the files again, and returns whether the cluster's copy lacks some. `None` if the listing
-/// fails; the next capture then reports the cause.
+/// Lists the files again, and returns whether the cluster's copy lacks some of the checkpoint's
+/// own. `None` if the listing fails; the next capture then reports the cause.
 async fn check(
     checkpoints: &NodeCheckpoints,
     directory: &CheckpointDirectory,
@@ -129,7 +136,7 @@ async fn check(
 ) -> Option<(bool, Recheck)> {
     let scope = directory.scope_of_save_directory(Some((&part.path, part.step)));
     let request = Request::Recheck(scope, part.started_at);
-    let recheck: Recheck = directory.run(&request, /* archive */ None).await.ok()?;
+    let mut recheck: Recheck = directory.run(&request, /* archive */ None).await.ok()?;
     let work = checkpoints.work.borrow();
     let work = work.as_ref()?;
     // A capture that is in progress notices the changes itself.
@@ -139,5 +146,7 @@ async fn check(
         .archive_hash
         .is_some_and(|hash| work.archives.iter().all(|stored| stored.location.hash.0 != hash));
     let has_changed = recheck.has_new_files && recheck.fingerprint != part.fingerprint;
-    Some((!is_capturing && (has_changed || was_ignored), recheck))
+    // The job may have begun to replace the checkpoint.
+    recheck.new_outputs.take_if(|_| is_capturing || recheck.fingerprint != part.fingerprint);
+    Some((directory.has_format() && !is_capturing && (has_changed || was_ignored), recheck))
 }

@@ -179,7 +179,14 @@ async fn survey_after_exit(staged: &StagedAssignment, directory: &CheckpointDire
             .has_new_files;
     }
     let StageContext { cluster, checkpoints, .. } = &*staged.context;
-    late_files::check_after_exit(cluster, checkpoints, directory, staged.shim_input.id).await;
+    let has_failed = last_exit_cause(staged) != Some(ExitCause::Exited(0));
+    late_files::check_after_exit(
+        cluster,
+        checkpoints,
+        directory,
+        (staged.shim_input.id, has_failed),
+    )
+    .await;
     let Ok(survey) = directory.survey().await else { return true };
     if let Some(path) = survey.omitted_path.filter(|_| staged.shim_input.assignment.node_rank == 0)
     {
@@ -193,11 +200,15 @@ async fn survey_after_exit(staged: &StagedAssignment, directory: &CheckpointDire
 
 /// The request for the last scan. A shell reports a signal as a code above 128.
 fn finish_request(staged: &StagedAssignment) -> SnapshotRequest {
-    let record = RecordedState::read(&staged.shim_dir.join(RECORD_FILE)).unwrap_or_default();
-    match record.exits.last().map(|exit| exit.cause) {
+    match last_exit_cause(staged) {
         Some(ExitCause::Exited(..=128)) => SnapshotRequest::Finish,
         _ => SnapshotRequest::FinishAfterKill,
     }
+}
+
+fn last_exit_cause(staged: &StagedAssignment) -> Option<ExitCause> {
+    let record = RecordedState::read(&staged.shim_dir.join(RECORD_FILE)).unwrap_or_default();
+    record.exits.last().map(|exit| exit.cause)
 }
 
 fn directory_of(staged: &StagedAssignment) -> io::Result<CheckpointDirectory> {

@@ -249,8 +249,7 @@ record! {
         /// and `$YARD_RESUME_STEP` for its step.
         resume_args: Vec<Text> = Vec::new(),
         /// How many numbered saves, such as `step-100`, a copy includes in addition to the best
-        /// one. Only without `dir`. Defaults to all, or to 1 in `published` mode. A declared output
-        /// is always complete.
+        /// one. Only without `dir`. Defaults to all. A declared output is always complete.
         keep: Option<Count<1, 1_000_000>> = None,
         /// Checkpoint directory, on storage that all nodes share. Without it, the cluster copies
         /// the checkpoints from each node's own disk.

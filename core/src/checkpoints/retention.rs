@@ -4,8 +4,8 @@
 
 use super::{ManagedCheckpoint, TaskCheckpoints};
 use crate::limits::DURABLE_CHECKPOINTS_MAX;
-use crate::mutant;
 use crate::state::{State, TaskPhase};
+use crate::{feature, mutant};
 use std::collections::BTreeSet;
 use yard_common::id::TaskId;
 
@@ -21,9 +21,9 @@ impl TaskCheckpoints {
         // A partial snapshot takes the place of no other.
         let whole = self.checkpoints.iter().filter(|checkpoint| !checkpoint.is_partial());
         let mut durable: Vec<_> = whole.filter(|checkpoint| checkpoint.is_durable()).collect();
-        if state.verifies_resumes(task.job) {
+        if state.verifies_resumes(task.job) || state.feature_level >= feature::VERIFIED_RESULTS {
             // An earlier copy of a save lacks its late files, so it is no use as a fallback.
-            durable.dedup_by_key(|checkpoint| checkpoint.save_id());
+            durable.dedup_by(|older, newer| older.is_same_save(newer, state));
         }
         kept_numbers.extend(durable.iter().take(durable_count_max).map(|kept| kept.number));
         self.checkpoints.retain(|checkpoint| kept_numbers.contains(&checkpoint.number));

@@ -73,6 +73,15 @@ impl ManagedCheckpoint {
         (self.attempt, self.step())
     }
 
+    /// Whether two checkpoints are copies of one save. A snapshot has a new number each time.
+    pub(super) fn is_same_save(&self, other: &ManagedCheckpoint, state: &State) -> bool {
+        if state.feature_level < feature::VERIFIED_RESULTS {
+            return self.save_id() == other.save_id();
+        }
+        let [path, other_path] = [self, other].map(|it| it.report.as_ref().map(|it| &it.path));
+        (self.attempt, self.progress(), path) == (other.attempt, other.progress(), other_path)
+    }
+
     /// How far the training had advanced.
     fn progress(&self) -> Option<u64> {
         self.snapshot_facts().map(|facts| facts.save_count).or(self.step())
@@ -116,8 +125,9 @@ impl TaskCheckpoints {
         let Some(resumed) = resumed.filter(|resumed| resumed.skip_reason().is_none()) else {
             return false;
         };
-        let save_id = resumed.save_id();
-        let mut untried = self.checkpoints.iter().filter(|other| other.save_id() != save_id);
+        let resumed = resumed.clone();
+        let mut untried =
+            self.checkpoints.iter().filter(|other| !other.is_same_save(&resumed, state));
         let has_other = untried.any(|other| {
             other.is_resumable() && other.skip_reason().is_none() && other.is_available(state)
         });
@@ -132,7 +142,7 @@ impl TaskCheckpoints {
         } else {
             resumed.load_failure_count.unwrap_or(0) + 1
         };
-        for copy in self.checkpoints.iter_mut().filter(|copy| copy.save_id() == save_id) {
+        for copy in self.checkpoints.iter_mut().filter(|copy| copy.is_same_save(&resumed, state)) {
             copy.load_failure_count = Some(failure_count);
         }
         has_other || may_start_over

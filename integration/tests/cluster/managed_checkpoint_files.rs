@@ -183,7 +183,7 @@ fn kept_steps_of_a_running_job_and_final_files_of_a_finished_job_are_downloaded(
         await_stored_parts(home, step);
     }
     home.yard(&["files", "get", &checkpoint, "newest"]).run_ok();
-    assert_eq!(names_in(home, "newest"), ["step-2"]);
+    assert_eq!(names_in(home, "newest"), ["step-1", "step-2"]);
     home.yard(&["files", "get", &format!("{checkpoint}@1/step-1/weights")]).run_ok();
     assert_eq!(read(home, "weights"), "weights 1 of task 0\n");
     let list_unknown_step = home.yard(&["files", "ls", &format!("{checkpoint}@5")]);
@@ -198,12 +198,12 @@ fn kept_steps_of_a_running_job_and_final_files_of_a_finished_job_are_downloaded(
     let result = home.yard(&["files", "get", &format!("{checkpoint}@1"), "newest"]).run();
     result.assert_stderr_has(&["an incomplete download of"]);
     home.yard(&["files", "get", &checkpoint, "newest"]).run_ok();
-    assert_eq!(names_in(home, "newest"), ["step-2"]);
+    assert_eq!(names_in(home, "newest"), ["step-1", "step-2"]);
 
     open_gate(3);
     assert_eq!(wait(home, &job), 0);
     home.yard(&["files", "get", &checkpoint]).run_ok();
-    assert_eq!(names_in(home, "checkpoint"), ["model", "step-2"]);
+    assert_eq!(names_in(home, "checkpoint"), ["model", "step-1", "step-2"]);
 }
 
 #[test]

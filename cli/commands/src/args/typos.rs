@@ -384,6 +384,8 @@ pub(crate) fn missing_job_file_hint(args: &JobSourceArgs) -> String {
     let has_command = !arguments_after_separator.is_empty();
     if has_command && file.contains('=') {
         format!("a variable needs its own flag: --env {file}")
+    } else if has_command && args.fields.checkpoint.as_deref() == Some(".") {
+        format!("to preserve only that path, write --checkpoint={file}")
     } else if has_command {
         format!("put values that contain spaces in quotes; {file} was read as a job file")
     } else if looks_like_program(&file) {

@@ -223,3 +223,10 @@ fn a_stop_waits_for_a_save_that_finishes_after_its_request() {
     training.snapshot(save(Repeated, 2));
     assert!(!is_waiting(&training));
 }
+
+#[test]
+fn further_snapshots_of_one_save_evict_no_earlier_save() {
+    let mut training = Training::with_snapshots(&[A]);
+    [1, 2, 2, 2].into_iter().for_each(|count| training.snapshot(save(Repeated, count)));
+    assert_eq!(training.states(), "4:durable 1:durable");
+}

@@ -144,3 +144,25 @@ fn a_retry_continues_the_outputs_and_a_follow_up_of_a_finished_job_does_not() {
     assert_eq!(jobs_in(&retry), format!("{first}\n{retry}\n"));
     assert_eq!(jobs_in(&follow_up), format!("{follow_up}\n"));
 }
+
+#[test]
+fn a_stop_keeps_the_outputs_that_follow_the_last_save_in_every_mode() {
+    let cluster = Cluster::start(1);
+    let script = r#"if [ $YARD_ATTEMPT = 2 ]; then exec cat $YARD_OUTPUT_LOG/history; fi
+        mkdir -p $YARD_CHECKPOINT_DIR; printf '\0' > $YARD_CHECKPOINT_DIR/s-1
+        yard report --checkpoint s-1 --step 1
+        until [ -e $YARD_CHECKPOINT_REQUEST ]; do sleep 0.05; done
+        echo evaluated | tee $YARD_OUTPUT_LOG/history >&2; exec sleep 1000"#;
+    let jobs = ["path: ck", "format: s-*", "mode: published, notice: 0s"].map(|mode| {
+        submit(&cluster.home, &format!("code: .\ncheckpoint: {{{mode}}}\noutputs: [log]"), script)
+    });
+    for job in &jobs {
+        await_durable_step(&cluster.home, job, 1);
+        cluster.yard(&["checkpoint", job]).run_ok();
+        await_true("it has evaluated", || {
+            cluster.yard(&["logs", job]).run().stderr.contains("evaluated")
+        });
+        cluster.yard(&["requeue", job]).run_ok();
+        assert_eq!(cluster.yard(&["wait", job]).run().exit_code, 0, "job {job}");
+    }
+}

@@ -36,12 +36,7 @@ pub(super) fn capture(input: &CaptureInput, directory: &File) -> io::Result<Capt
     if is_superseded(input, &selection) {
         return Ok(CaptureOutcome::Superseded);
     }
-    let own_fingerprint = fingerprint_of(&selection, None);
-    // The outputs of an attempt that has succeeded are stored as such, and nothing resumes them.
-    let shim_dir = scope.shim_dir.as_deref();
-    let mut part =
-        ReportedPart::with_outputs(shim_dir.filter(|_| !scope.has_succeeded), scope.position)?;
-    let fingerprint = fingerprint_of(&selection, Some(&part));
+    let fingerprint = fingerprint_of(&selection);
     if input.known_fingerprint == Some(fingerprint) {
         return Ok(CaptureOutcome::Unchanged);
     }
@@ -53,9 +48,13 @@ pub(super) fn capture(input: &CaptureInput, directory: &File) -> io::Result<Capt
     if let Some(path) = find_truncated_file(scope, &selection) {
         return Ok(CaptureOutcome::NotReady(format!("{} is truncated", path.display())));
     }
+    // The outputs of an attempt that has succeeded are stored as such, and nothing resumes them.
+    let shim_dir = scope.shim_dir.as_deref();
+    let mut part =
+        ReportedPart::with_outputs(shim_dir.filter(|_| !scope.has_succeeded), scope.position)?;
     // List the files again, to detect any that were created or deleted during the first listing.
     if add_entries(&mut part, scope, &selection, &pinned).is_none()
-        || fingerprint_of(&select::select(scope)?, None) != own_fingerprint
+        || fingerprint_of(&select::select(scope)?) != fingerprint
     {
         return files_keep_changing();
     }
@@ -149,12 +148,8 @@ fn has_lost_entries(selection: &Selection) -> bool {
     })
 }
 
-pub(super) fn fingerprint_of(selection: &Selection, outputs: Option<&ReportedPart>) -> Hash {
+pub(super) fn fingerprint_of(selection: &Selection) -> Hash {
     let mut hasher = Sha256::default();
-    for (name, path) in outputs.iter().flat_map(|outputs| outputs.models()) {
-        let modified_at = path.metadata().and_then(|metadata| metadata.modified()).ok();
-        hasher.update(format!("{name}\0{modified_at:?}\0").as_bytes());
-    }
     for (path, metadata) in selection.own_entries().filter(|(_, metadata)| !metadata.is_dir()) {
         hasher.update(path.as_os_str().as_bytes());
         hasher.update(format!("\0{} {:?}\0", metadata.len(), metadata.modified().ok()).as_bytes());

@@ -143,6 +143,18 @@ pub struct Recheck {
     /// For a pattern, the steps of this checkpoint and of the newest earlier ones, highest first.
     /// Empty if this node has no entry that matches for this checkpoint.
     pub kept_steps: Vec<u64>,
+    /// `None` unless the job has written outputs since, and none of them is truncated.
+    #[serde(default)]
+    pub new_outputs: Option<NewOutputs>,
+}
+
+/// The outputs that a job has written after a capture.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NewOutputs {
+    /// The newest modification time.
+    pub modified_at: SystemTime,
+    /// Whether one has the extension of a model.
+    pub has_model: bool,
 }
 
 /// The input of a capture.
@@ -197,7 +209,7 @@ pub struct CapturedArchive {
     /// The hash and the size of each of its shared archives, sorted.
     pub shared: Vec<(Hash, u64)>,
     /// A hash of the names, sizes and modification times of the checkpoint's own files, and of what
-    /// its pointer files name. Models in the outputs count too.
+    /// its pointer files name.
     pub fingerprint: Hash,
     /// The number of its files, directories and links.
     pub entry_count: u32,

@@ -1,13 +1,12 @@
-//! Finds what a job with `checkpoint.format` has changed after a capture: files that a rank wrote
-//! late, models in its outputs, and checkpoints that rank 0 has deleted.
+//! Finds what a job has changed after a capture: files that a rank wrote late, outputs, and
+//! checkpoints that rank 0 has deleted.
 
 use super::capture::fingerprint_of;
 use super::select::{self, changed_at};
-use super::{Recheck, Scope};
+use super::{NewOutputs, Recheck, Scope};
 use crate::checkpoints::integrity;
 use crate::checkpoints::layout::{self, Candidate};
 use crate::checkpoints::snapshot::ReportedPart;
-use std::path::PathBuf;
 use std::time::SystemTime;
 use std::{fs, io};
 use yard_common::spec::policy::CheckpointFormat;
@@ -18,14 +17,8 @@ pub(super) fn recheck(scope: &Scope, since: SystemTime) -> io::Result<Recheck> {
     let mut entries = selection.entries.iter().filter(|(path, entry)| {
         entry.is_own || selection.pointers.iter().any(|pointer| pointer.path == **path)
     });
-    let outputs = ReportedPart::with_outputs(scope.shim_dir.as_deref(), scope.position)?;
-    let is_new_model = |(_, path): (&str, PathBuf)| {
-        path.metadata().is_ok_and(|metadata| changed_at(&metadata) > since)
-            && integrity::is_complete(&path).unwrap_or(false)
-    };
-    let has_new_files = entries
-        .any(|(_, entry)| !entry.metadata.is_dir() && changed_at(&entry.metadata) > since)
-        || outputs.models().any(is_new_model);
+    let has_new_files =
+        entries.any(|(_, entry)| !entry.metadata.is_dir() && changed_at(&entry.metadata) > since);
     // Lightning reuses names, so a changed file may be of the next save.
     let has_moved_on =
         selection.has_later_checkpoint || scope.parse_format() == Some(CheckpointFormat::Lightning);
@@ -37,10 +30,27 @@ pub(super) fn recheck(scope: &Scope, since: SystemTime) -> io::Result<Recheck> {
         kept_steps.clear();
     }
     Ok(Recheck {
-        fingerprint: fingerprint_of(&selection, Some(&outputs)),
+        fingerprint: fingerprint_of(&selection),
+        new_outputs: find_new_outputs(scope, since)?,
         has_new_files: has_new_files && !has_moved_on,
         kept_steps,
     })
+}
+
+fn find_new_outputs(scope: &Scope, since: SystemTime) -> io::Result<Option<NewOutputs>> {
+    let outputs = ReportedPart::with_outputs(scope.shim_dir.as_deref(), scope.position)?;
+    let mut new_outputs: Option<NewOutputs> = None;
+    for path in outputs.files() {
+        let modified_at = path.metadata().and_then(|metadata| metadata.modified()).ok();
+        let Some(modified_at) = modified_at.filter(|time| *time > since) else { continue };
+        if !integrity::is_complete(&path).unwrap_or(false) {
+            return Ok(None);
+        }
+        let found = new_outputs.get_or_insert(NewOutputs { modified_at, has_model: false });
+        found.modified_at = found.modified_at.max(modified_at);
+        found.has_model |= integrity::has_model_extension(&path);
+    }
+    Ok(new_outputs)
 }
 
 /// Deletes this node's files of the checkpoints that the job has deleted on the first node, as it

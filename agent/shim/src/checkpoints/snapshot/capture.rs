@@ -194,11 +194,10 @@ fn is_log(tracker: &Tracker, name: &str) -> bool {
 
 fn omitted_entries(plan: &Plan, tracker: &Tracker, listing: &Listing) -> BTreeSet<String> {
     let Some(keep_count) = plan.keep_count else { return BTreeSet::new() };
-    let is_in_output =
-        |name: &str| plan.output_names.iter().any(|output| names::below(name, output).is_some());
+
     let state_files = listing.files().filter(|(name, entry)| {
         !entry.is_output
-            && !is_in_output(name)
+            && !plan.is_output(name)
             && !is_log(tracker, name)
             && state::is_own(tracker, name, entry)
     });

@@ -214,7 +214,7 @@ pub(super) fn open_for_writing(files: &[(&String, &Entry)]) -> BTreeSet<String> 
         by_file_name
             .entry(names::last_component(&entry.location))
             .or_default()
-            .push((name, entry.version));
+            .push((name, *entry));
     }
     let list = |directory: &Path| fs::read_dir(directory).into_iter().flatten().flatten();
     let uid = nix::unistd::geteuid().as_raw();
@@ -230,11 +230,14 @@ pub(super) fn open_for_writing(files: &[(&String, &Entry)]) -> BTreeSet<String> 
         if descriptor.metadata().is_ok_and(|link| link.mode() & WRITABLE != 0)
             && let Ok(open) = fs::metadata(descriptor.path()).map(|open| Version::of(&open))
         {
-            // An overlay file system may show the job another inode number.
-            let is_same = |listed: &Version| {
-                listed.inode == open.inode || Version { inode: open.inode, ..*listed } == open
+            // An overlay file system may show the job another inode number. Elsewhere, a file of
+            // the same size and time is another job's.
+            let is_same = |listed: &Entry| {
+                let is_in_image = !listed.location.starts_with('/');
+                listed.version.inode == open.inode
+                    || is_in_image && Version { inode: open.inode, ..listed.version } == open
             };
-            let matches = candidates.iter().filter(|(_, version)| is_same(version));
+            let matches = candidates.iter().filter(|(_, entry)| is_same(entry));
             open_names.extend(matches.map(|(name, _)| name.to_string()));
         }
     }

@@ -7,7 +7,7 @@
 //! - `capture` selects a part, without the saves that `retention` omits. `restore` puts a snapshot
 //!   back in place. `metadata` is what they exchange in addition to the files.
 //! - `archives` writes a part, with the shared archives that `grouping` chooses.
-//! - `database` finds commits to SQLite databases.
+//! - `database` finds commits to SQLite databases, and `late_outputs` outputs that follow a save.
 //! - `reported` writes the parts of jobs without `checkpoint.path` in the same way.
 //! - `unpreserved` finds models that are saved elsewhere.
 //!
@@ -20,6 +20,7 @@ mod capture;
 mod database;
 mod grouping;
 mod history;
+mod late_outputs;
 mod listing;
 mod metadata;
 mod names;
@@ -336,7 +337,9 @@ fn keep_final_files(store: &Store, state: &Tracking, listing: &mut Listing) -> i
     };
     let files = listing.entries.iter_mut().filter(|(_, entry)| entry.kind != Kind::Directory);
     for (index, (name, entry)) in files.enumerate() {
-        let link = directory.join(index.to_string());
+        // The extension shows the file's format.
+        let extension = Path::new(name).extension().unwrap_or_default();
+        let link = directory.join(index.to_string()).with_extension(extension);
         if !state::is_own(&state.tracker, name, entry) {
             if state.tracker.files[name].owner == Owner::OtherNode {
                 let _ = fs::remove_file(entry.path());

@@ -92,6 +92,13 @@ impl Plan {
         self.format.as_ref()?.parse().ok()
     }
 
+    /// Whether a name belongs to an output, even inside a checkpoint path.
+    pub(super) fn is_output(&self, name: &str) -> bool {
+        let mut roots = self.roots.iter().filter(|root| root.is_output);
+        roots.any(|root| names::below(name, &root.name).is_some())
+            || self.output_names.iter().any(|output| names::below(name, output).is_some())
+    }
+
     /// Where a name of a snapshot belongs. A name that no root contains, as in a snapshot of
     /// another job, belongs below the working directory.
     pub(crate) fn locate(&self, name: &str) -> Option<Root> {

@@ -41,12 +41,9 @@ impl ReportedPart {
         Ok(ReportedPart { plan, selection })
     }
 
-    /// The name and the location of each file so far that has a model's extension.
-    pub(in crate::checkpoints) fn models(&self) -> impl Iterator<Item = (&str, PathBuf)> {
-        let files = self.selection.entries.iter().filter(|(name, entry)| {
-            entry.kind == Kind::File && integrity::has_model_extension(Path::new(name))
-        });
-        files.map(|(name, entry)| (name.as_str(), entry.path()))
+    /// The location of each file so far.
+    pub(in crate::checkpoints) fn files(&self) -> impl Iterator<Item = PathBuf> {
+        self.selection.entries.values().filter(|entry| entry.kind == Kind::File).map(Entry::path)
     }
 
     /// Adds an entry of the checkpoint directory. One of the checkpoint's own must not change.

@@ -6,6 +6,7 @@
 use super::super::integrity;
 use super::super::layout::{self, Visibility};
 use super::super::managed::Directories;
+use super::late_outputs::LateOutputs;
 use super::listing::{self, Entry, Kind, Listing};
 use super::names;
 use super::plan::Plan;
@@ -45,6 +46,9 @@ pub(super) struct Tracking {
     /// A checksum of the names and versions of the last captured or restored files.
     #[n(4)]
     pub(super) captured_checksum: u32,
+    #[n(5)]
+    #[cbor(default)]
+    pub(super) late_outputs: LateOutputs,
 }
 
 /// The state of the ranks at a scan.
@@ -128,6 +132,7 @@ impl Store {
         }
         tracker.handle_timeouts(now_ms);
         tracker.record_commits(&listing, now_ms);
+        state.late_outputs.update(tracker, (plan, &listing), (now_ms, has_exited));
         Ok(listing)
     }
 

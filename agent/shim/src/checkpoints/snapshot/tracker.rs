@@ -269,9 +269,9 @@ impl Tracker {
     pub(super) fn handle_timeouts(&mut self, now_ms: u64) {
         let has_expired = |since_ms: u64| now_ms >= since_ms + SAVE_PAUSE_MS_MAX;
         if let Some(burst) = &self.burst {
-            let is_open = |name: &&String| self.files[*name].open_since_ms.is_some();
-            let open_name = burst.files.iter().find(is_open);
-            let warning = match open_name.filter(|_| has_expired(burst.changed_at_ms)) {
+            let stays_open =
+                |name: &&String| self.files[*name].open_since_ms.is_some_and(has_expired);
+            let warning = match burst.files.iter().find(stays_open) {
                 Some(name) => format!("no snapshot is taken while {name} is open for writing"),
                 None if has_expired(burst.started_at_ms)
                     && !burst.has_had_save
@@ -291,8 +291,7 @@ impl Tracker {
             let warning = format!("the job will not resume from its newest save, because {defect}");
             self.notes.entry("partial".into()).or_insert(EventKind::Checkpoint.warning(warning));
             self.newest.is_overdue = true;
-            self.sequence += 1;
-            self.due = Some((self.sequence, now_ms));
+            self.request_snapshot(now_ms);
         }
     }
 
@@ -308,9 +307,23 @@ impl Tracker {
             && self.burst.is_none()
             && self.due.is_none_or(|(_, at_ms)| now_ms >= at_ms + CONTINUOUS_INTERVAL_MS);
         if may_be_due && self.commits.as_mut().is_some_and(|it| it.update(listing, now_ms)) {
-            self.sequence += 1;
-            self.due = Some((self.sequence, now_ms));
+            self.history.save_count += 1;
+            self.request_snapshot(now_ms);
         }
+    }
+
+    /// Whether this attempt has finished a save, and has not begun the next.
+    pub(super) fn is_between_saves(&self) -> bool {
+        self.newest.finished_at_ms.is_some()
+            && self.newest.defect.is_none()
+            && self.restored.is_none()
+            && self.burst.is_none()
+    }
+
+    /// Makes a snapshot due of the files as they are now.
+    pub(super) fn request_snapshot(&mut self, now_ms: u64) {
+        self.sequence += 1;
+        self.due = Some((self.sequence, now_ms));
     }
 
     /// Describes the files as they are now; an error says why they cannot be captured yet.

@@ -680,7 +680,7 @@ fn resume_without_checkpoint_warning(spec: &JobSpec) -> Option<Warning> {
     if spec.auto_resume != Some(true) || spec.checkpoint.is_some() || spec.is_array() || is_short {
         return None;
     }
-    let message = "the job has no checkpoint field, so each restart begins from the start, unless \
+    let message = "the job has no checkpoints, so each restart begins from the start, unless \
                    the program resumes automatically";
     // The steps of a job without code run in a shared directory, which needs no snapshots.
     let fix = if spec.launch == Launch::Steps && spec.code.is_none() {

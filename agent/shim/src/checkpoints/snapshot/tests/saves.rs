@@ -371,3 +371,28 @@ fn commits_to_an_open_database_are_saves_until_the_job_saves_other_files() {
     node.wait(10_000);
     assert_eq!((node.parts.len(), &*node.last_save().path), (5, "out/model"));
 }
+
+#[test]
+fn outputs_that_follow_a_save_get_further_snapshots() {
+    let mut node = Node::start();
+    node.save(&["out/ckpt"], "1");
+    for line in ["a", "b", "c", "d"] {
+        node.write_text("model/history.csv", line);
+        node.wait(SETTLE_MS);
+    }
+    assert_eq!(node.resumed().read("model/history.csv"), "c");
+    node.save(&["model/best.bin"], "best");
+    assert_eq!(node.resumed().read("model/best.bin"), "best");
+    node.write_text("model/history.csv", "e");
+    node.stop(Ranks::Killed);
+    assert_eq!(node.resumed().read("model/history.csv"), "e");
+}
+
+#[test]
+fn an_open_file_of_another_job_delays_no_snapshot() {
+    let (mut node, other) = (Node::start(), Node::start());
+    let file = other.create("out/ckpt");
+    other.write_to(&file, b"\x001");
+    node.save(&["out/ckpt"], "1");
+    assert_eq!(node.evidence(), [Unconfirmed]);
+}
