@@ -11,17 +11,19 @@ use serde::{Deserialize, Serialize};
 use std::time::{Duration, SystemTime};
 use tokio::time::{Instant, sleep};
 use yard_agent_shim::checkpoints::managed::{NewOutputs, Recheck, Request};
+use yard_agent_shim::checkpoints::snapshot::output_quiet_ms;
 use yard_core::agent::AssignmentId;
 use yard_core::checkpoints::CheckpointEvent;
 use yard_runtime::digest::Hash;
 
 /// The shortest time between two checks, and how long late files must be unchanged.
 const CHECK_INTERVAL_MIN: Duration = Duration::from_secs(1);
+const CHECK_INTERVAL_MAX: Duration = Duration::from_secs(30);
 /// The ratio of the time since the capture to the pause between two checks.
 const AGE_TO_PAUSE_RATIO: u32 = 10;
 
-/// How many further copies of one checkpoint a node requests, except for models in its
-/// outputs. A log would change forever.
+/// How many further copies of one checkpoint a node requests for its own files. A log
+/// among them would change forever.
 const COPIES_MAX: u32 = 3;
 
 /// A part that this node has captured.
@@ -44,7 +46,7 @@ struct Watch {
     part: CapturedPart,
     next_check_at: Instant,
     /// The fingerprint of the late files at the last check.
-    late_fingerprint: Option<(Hash, Option<NewOutputs>)>,
+    late_fingerprint: Option<Hash>,
     has_requested_copy: bool,
     /// How many copies this node has requested of the part's step.
     copy_count: u32,
@@ -72,18 +74,17 @@ pub(crate) async fn watch(
         let Some((is_late, recheck)) = check(checkpoints, directory, id, &watch.part).await else {
             continue;
         };
-        let has_model = recheck.new_outputs.is_some_and(|outputs| outputs.has_model);
-        // A program that reports its checkpoints can write its other outputs before that.
-        let is_late =
-            is_late || has_model || recheck.new_outputs.is_some() && directory.has_format();
-        let late_fingerprint = is_late.then_some((recheck.fingerprint, recheck.new_outputs));
+        let late_fingerprint = is_late.then_some(recheck.fingerprint);
         let has_settled = late_fingerprint == watch.late_fingerprint;
         watch.late_fingerprint = late_fingerprint;
+        let has_new_outputs =
+            recheck.new_outputs.is_some_and(|it| are_due(it, directory, watch.copy_count));
         if has_settled {
-            watch.next_check_at = Instant::now() + age / AGE_TO_PAUSE_RATIO;
+            watch.next_check_at =
+                Instant::now() + (age / AGE_TO_PAUSE_RATIO).min(CHECK_INTERVAL_MAX);
         }
-        let may_copy = !watch.has_requested_copy && (has_model || watch.copy_count < COPIES_MAX);
-        if is_late && has_settled && may_copy {
+        let has_late_files = is_late && has_settled && watch.copy_count < COPIES_MAX;
+        if (has_late_files || has_new_outputs) && !watch.has_requested_copy {
             watch.has_requested_copy = true;
             watch.copy_count += 1;
             report(cluster, CheckpointEvent::LateFiles { allocation, step: watch.part.step }).await;
@@ -111,6 +112,16 @@ pub(crate) async fn check_after_exit(
         let event = CheckpointEvent::LateFiles { allocation: id.allocation, step: part.step };
         report(cluster, event).await;
     }
+}
+
+/// Whether new outputs need a further copy now. A program that reports its checkpoints can write
+/// all but its models before that.
+fn are_due(outputs: NewOutputs, directory: &CheckpointDirectory, copy_count: u32) -> bool {
+    let is_quiet = |time: SystemTime, copy_count| {
+        time.elapsed().is_ok_and(|age| age >= Duration::from_millis(output_quiet_ms(copy_count)))
+    };
+    outputs.model_modified_at.is_some_and(|time| is_quiet(time, 0))
+        || directory.has_format() && is_quiet(outputs.modified_at, copy_count)
 }
 
 impl Watch {

@@ -153,8 +153,8 @@ pub struct Recheck {
 pub struct NewOutputs {
     /// The newest modification time.
     pub modified_at: SystemTime,
-    /// Whether one has the extension of a model.
-    pub has_model: bool,
+    /// The same for those with the extension of a model.
+    pub model_modified_at: Option<SystemTime>,
 }
 
 /// The input of a capture.

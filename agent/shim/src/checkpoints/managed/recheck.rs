@@ -46,9 +46,11 @@ fn find_new_outputs(scope: &Scope, since: SystemTime) -> io::Result<Option<NewOu
         if !integrity::is_complete(&path).unwrap_or(false) {
             return Ok(None);
         }
-        let found = new_outputs.get_or_insert(NewOutputs { modified_at, has_model: false });
+        let found = new_outputs.get_or_insert(NewOutputs { modified_at, model_modified_at: None });
         found.modified_at = found.modified_at.max(modified_at);
-        found.has_model |= integrity::has_model_extension(&path);
+        if integrity::has_model_extension(&path) {
+            found.model_modified_at = found.model_modified_at.max(Some(modified_at));
+        }
     }
     Ok(new_outputs)
 }

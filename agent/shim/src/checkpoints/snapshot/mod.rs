@@ -35,6 +35,7 @@ mod tracker;
 mod unpreserved;
 
 pub(super) use archives::Destination;
+pub use late_outputs::output_quiet_ms;
 pub(crate) use names::save_number;
 pub(super) use plan::enter_writable_layer;
 pub use plan::name_of;

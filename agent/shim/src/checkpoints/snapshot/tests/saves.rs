@@ -381,7 +381,13 @@ fn outputs_that_follow_a_save_get_further_snapshots() {
         node.wait(SETTLE_MS);
     }
     assert_eq!(node.resumed().read("model/history.csv"), "c");
-    node.save(&["model/best.bin"], "best");
+    node.wait(SETTLE_MS);
+    assert_eq!(node.resumed().read("model/history.csv"), "d");
+    node.write("model/best.bin", "best");
+    for _ in 0..8 {
+        node.append("model/history.csv", "step");
+        node.wait(500);
+    }
     assert_eq!(node.resumed().read("model/best.bin"), "best");
     node.write_text("model/history.csv", "e");
     node.stop(Ranks::Killed);
