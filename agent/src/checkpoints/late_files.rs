@@ -18,6 +18,7 @@ use yard_runtime::digest::Hash;
 
 /// The shortest time between two checks, and how long late files must be unchanged.
 const CHECK_INTERVAL_MIN: Duration = Duration::from_secs(1);
+/// The longest time between two checks.
 const CHECK_INTERVAL_MAX: Duration = Duration::from_secs(30);
 /// The ratio of the time since the capture to the pause between two checks.
 const AGE_TO_PAUSE_RATIO: u32 = 10;
@@ -48,8 +49,10 @@ struct Watch {
     /// The fingerprint of the late files at the last check.
     late_fingerprint: Option<Hash>,
     has_requested_copy: bool,
-    /// How many copies this node has requested of the part's step.
+    /// How many copies this node has requested of the part's step, for its own files and for
+    /// outputs.
     copy_count: u32,
+    output_copy_count: u32,
 }
 
 /// Runs until it is aborted. Returns immediately for any other job.
@@ -78,7 +81,7 @@ pub(crate) async fn watch(
         let has_settled = late_fingerprint == watch.late_fingerprint;
         watch.late_fingerprint = late_fingerprint;
         let has_new_outputs =
-            recheck.new_outputs.is_some_and(|it| are_due(it, directory, watch.copy_count));
+            recheck.new_outputs.is_some_and(|it| are_due(it, directory, watch.output_copy_count));
         if has_settled {
             watch.next_check_at =
                 Instant::now() + (age / AGE_TO_PAUSE_RATIO).min(CHECK_INTERVAL_MAX);
@@ -86,7 +89,8 @@ pub(crate) async fn watch(
         let has_late_files = is_late && has_settled && watch.copy_count < COPIES_MAX;
         if (has_late_files || has_new_outputs) && !watch.has_requested_copy {
             watch.has_requested_copy = true;
-            watch.copy_count += 1;
+            watch.copy_count += u32::from(has_late_files);
+            watch.output_copy_count += u32::from(has_new_outputs);
             report(cluster, CheckpointEvent::LateFiles { allocation, step: watch.part.step }).await;
         }
         let steps = recheck.kept_steps;
@@ -127,13 +131,22 @@ fn are_due(outputs: NewOutputs, directory: &CheckpointDirectory, copy_count: u32
 impl Watch {
     /// Continues `previous` if it is the watch of this part, and otherwise starts a new one.
     fn of(part: CapturedPart, previous: Option<Watch>) -> Watch {
-        let copy_count = match previous {
+        let (copy_count, output_copy_count) = match previous {
             Some(previous) if previous.part == part => return previous,
-            Some(previous) if previous.part.step == part.step => previous.copy_count,
-            Some(_) | None => 0,
+            Some(previous) if previous.part.step == part.step => {
+                (previous.copy_count, previous.output_copy_count)
+            }
+            Some(_) | None => (0, 0),
         };
         let next_check_at = Instant::now();
-        Watch { part, next_check_at, late_fingerprint: None, has_requested_copy: false, copy_count }
+        Watch {
+            part,
+            next_check_at,
+            late_fingerprint: None,
+            has_requested_copy: false,
+            copy_count,
+            output_copy_count,
+        }
     }
 }
 

@@ -7,6 +7,7 @@ use super::{NewOutputs, Recheck, Scope};
 use crate::checkpoints::integrity;
 use crate::checkpoints::layout::{self, Candidate};
 use crate::checkpoints::snapshot::ReportedPart;
+use std::os::unix::fs::MetadataExt;
 use std::time::SystemTime;
 use std::{fs, io};
 use yard_common::spec::policy::CheckpointFormat;
@@ -41,7 +42,14 @@ fn find_new_outputs(scope: &Scope, since: SystemTime) -> io::Result<Option<NewOu
     let outputs = ReportedPart::with_outputs(scope.shim_dir.as_deref(), scope.position)?;
     let mut new_outputs: Option<NewOutputs> = None;
     for path in outputs.files() {
-        let modified_at = path.metadata().and_then(|metadata| metadata.modified()).ok();
+        let Ok(metadata) = path.metadata() else { continue };
+        // A copy may keep the modification time of its source. But a new hard link, as after the
+        // exit, also sets the change time.
+        let modified_at = if metadata.nlink() == 1 {
+            Some(changed_at(&metadata))
+        } else {
+            metadata.modified().ok()
+        };
         let Some(modified_at) = modified_at.filter(|time| *time > since) else { continue };
         if !integrity::is_complete(&path).unwrap_or(false) {
             return Ok(None);

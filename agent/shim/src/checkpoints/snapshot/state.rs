@@ -131,7 +131,12 @@ impl Store {
             }
         }
         tracker.handle_timeouts(now_ms);
-        tracker.record_commits(&listing, now_ms);
+        if tracker.may_save_database(now_ms)
+            && tracker.commits.as_mut().is_some_and(|commits| commits.update(&listing, now_ms))
+        {
+            tracker.history.save_count += 1;
+            tracker.request_snapshot(now_ms);
+        }
         state.late_outputs.update(tracker, (plan, &listing), (now_ms, has_exited));
         Ok(listing)
     }

@@ -1,4 +1,4 @@
-//! Decides from a sequence of scans when a program has finished a save.
+//! Decides from a sequence of scans when a program has finished a save. This module does no I/O.
 //!
 //! A file is either a *log*, which never triggers or delays a snapshot, or a *state file*. The
 //! rules:
@@ -11,7 +11,7 @@
 use super::burst::Burst;
 use super::database::Commits;
 use super::history::{Comparison, History, SavedFile};
-use super::listing::{Content, Listing, Version};
+use super::listing::{Content, Version};
 use super::names;
 use minicbor::{Decode, Encode};
 use std::cmp::Ordering;
@@ -301,15 +301,11 @@ impl Tracker {
         self.newest.finished_at_ms.is_none().then_some(name)
     }
 
-    /// Makes a snapshot due of a database that has changed, unless the job saves other files.
-    pub(super) fn record_commits(&mut self, listing: &Listing, now_ms: u64) {
-        let may_be_due = self.newest.finished_at_ms.is_none()
+    /// Whether a commit to a database would deserve a snapshot now.
+    pub(super) fn may_save_database(&self, now_ms: u64) -> bool {
+        self.newest.finished_at_ms.is_none()
             && self.burst.is_none()
-            && self.due.is_none_or(|(_, at_ms)| now_ms >= at_ms + CONTINUOUS_INTERVAL_MS);
-        if may_be_due && self.commits.as_mut().is_some_and(|it| it.update(listing, now_ms)) {
-            self.history.save_count += 1;
-            self.request_snapshot(now_ms);
-        }
+            && self.due.is_none_or(|(_, at_ms)| now_ms >= at_ms + CONTINUOUS_INTERVAL_MS)
     }
 
     /// Whether this attempt has finished a save, and has not begun the next.
