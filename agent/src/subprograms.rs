@@ -39,7 +39,7 @@ fn run(subprogram: Subprogram) -> ExitCode {
         Subprogram::CheckPath { account, must_be_mounted, search_path, path } => {
             path_checks::main(&account, must_be_mounted, &search_path, &path)
         }
-        Subprogram::CheckpointArchive { account } => checkpoints::managed::main(&account),
+        Subprogram::CheckpointArchive { account } => checkpoints::program::main(&account),
         Subprogram::ChooseCheckpoint => checkpoints::resume_main(),
         Subprogram::CollectOutputs { shim_dir, destination } => {
             outputs::collect_main(&shim_dir, destination)
@@ -65,7 +65,7 @@ fn run(subprogram: Subprogram) -> ExitCode {
         Subprogram::PrefetchPackages { directory } => shim::prefetch_packages_main(&directory),
         Subprogram::PythonPackages => packages::python_packages_main(),
         Subprogram::RestoreSnapshot { shim_dir, account } => {
-            checkpoints::restore_snapshot(&shim_dir, account)
+            checkpoints::program::restore_snapshot(&shim_dir, account)
         }
         Subprogram::SaveMetricBaseline => metric_reader::baseline_main(),
         Subprogram::SecretFiles { directory, names } => {

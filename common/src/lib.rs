@@ -7,6 +7,7 @@
 //! - `name`: validation of user-chosen names, so that two different names never look the same
 //! - `amount`, `gpu`: exact CPUs, bytes, GPUs, GPU fractions and MIG profiles; no floats
 //! - `checkpoint_name`: the names under which managed checkpoints are read like outputs
+//! - `save_name`: the steps and epochs in the names of saves
 //! - `image`: container image references and digests
 //! - `spec`: the job file and its validation, which reports all problems with their lines
 //! - `state`: the states of jobs, tasks, attempts, assignments and nodes, with their valid
@@ -51,6 +52,7 @@ pub mod name;
 #[doc(hidden)]
 pub mod node_event;
 pub mod reason;
+pub mod save_name;
 pub mod spec;
 pub mod state;
 pub mod unix_account;

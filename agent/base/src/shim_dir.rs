@@ -74,18 +74,16 @@ pub const CAPTURE_STATE_DIR: &str = "capture-state";
 pub const FLIGHT_RECORDER_DIR: &str = "flight-recorder";
 /// The file with the port that is reserved for the job's NCCL RAS server.
 pub const NCCL_RAS_PORT_FILE: &str = "nccl-ras-port";
-/// The file that records when the files in [`MANAGED_CHECKPOINT_DIR`] were last captured.
-pub const LAST_CAPTURE_FILE: &str = "last-capture";
 /// An empty file, which is written whenever a save in `checkpoint.path` has settled.
 pub const LAST_SAVE_FILE: &str = "last-save";
-/// The file that describes the last captured part, so that later changes of its files are noticed.
+/// The file with the step and the hash of the last captured part of a reported checkpoint.
 pub const CAPTURED_PART_FILE: &str = "captured-part";
 /// The file that proves to a restored cluster that this node has run the attempt.
 pub const SIGNED_ATTEMPT_FILE: &str = "signed-attempt";
 
 /// The file that names the checkpoint that the attempt resumes from, with notes for the user.
 pub const RESUME_CHOICE_FILE: &str = "resume";
-/// The file that says where the entries of `checkpoint.path` are on the node.
+/// The file that says where the files of managed checkpoints are on the node.
 pub const SNAPSHOT_PLAN_FILE: &str = "snapshot-plan";
 
 /// The scratch directory in which a spare node installs the job's packages ahead of time. It is in

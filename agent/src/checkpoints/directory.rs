@@ -2,32 +2,37 @@
 //! resumes from its *restore directory*. The job owns these directories, so the agent accesses them
 //! only through `yard checkpoint-archive`, which runs as the job's user.
 
-use super::late_files::CapturedPart;
+use super::adoption;
 use serde::de::DeserializeOwned;
 use std::fs::{self, DirBuilder, File};
 use std::io::{self, Write};
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 use tokio::io::AsyncWriteExt;
-use tokio::process::{Child, Command};
+use tokio::process::Command;
 use yard_agent_base::account::{self, AccountPolicyRef, encode_account_argument};
 use yard_agent_base::paths::Paths;
 use yard_agent_base::shim_dir::{
-    CAPTURE_STATE_DIR, CAPTURED_PART_FILE, LAST_CAPTURE_FILE, LAST_SAVE_FILE,
-    MANAGED_CHECKPOINT_DIR, SHIM_INPUT_FILE, SNAPSHOT_PLAN_FILE,
+    CAPTURE_STATE_DIR, CAPTURED_PART_FILE, LAST_SAVE_FILE, MANAGED_CHECKPOINT_DIR, SHIM_INPUT_FILE,
+    SNAPSHOT_PLAN_FILE,
 };
 use yard_agent_base::subprogram::Subprogram;
 use yard_agent_base::task_files::{open_for_appending, record_event};
-use yard_agent_shim::checkpoints::managed::{self, Directories, Request, Scope, Survey};
-use yard_agent_shim::checkpoints::snapshot::{SnapshotRequest, name_of};
+use yard_agent_shim::checkpoints::program::Request;
+use yard_agent_shim::checkpoints::{
+    CaptureInput, CaptureOutcome, Directories, Plan, Report, name_of,
+};
 use yard_agent_shim::launch::ShimInput;
 use yard_agent_shim::shim::{checkpoint_accepted_at, read_checkpoint};
 use yard_common::id::NodeId;
 use yard_common::node_event::{EventKind, NodeEvent};
 use yard_core::agent::AssignmentId;
-use yard_core::checkpoints::ReportedCheckpoint;
+use yard_core::checkpoints::{CaptureRequest, ReportedCheckpoint, SharedArchive};
+use yard_core::launch::CheckpointSettings;
+use yard_runtime::digest::Hash;
+use yard_runtime::files::write_durably;
 
 /// The checkpoint directory of one assignment. With `checkpoint.mode: published`, the save and
 /// restore directories are subdirectories of it. Otherwise all three are the same directory.
@@ -38,43 +43,75 @@ pub(crate) struct CheckpointDirectory {
     pub(crate) first_snapshot_name: Option<String>,
     log_dir: PathBuf,
     agent_executable: PathBuf,
-    format: Option<Box<str>>,
-    keep_count: Option<u32>,
+    /// The job's `checkpoint.format`.
+    pub(crate) format: Option<Box<str>>,
     /// The save and restore directories, at their paths on the node.
     pub(crate) on_node: Directories,
-    /// The same directories as the job sees them, if it has a mount namespace.
-    in_job: Directories,
 }
-
-/// A running `yard checkpoint-archive`. It is killed when this is dropped.
-pub(crate) struct ArchiveProcess(Child);
 
 impl CheckpointDirectory {
     /// Finds the directory of an assignment. Fails if the assignment is gone.
     pub(crate) fn of(paths: &Paths, id: AssignmentId, agent_executable: &Path) -> io::Result<Self> {
-        let shim_dir = paths.shim_dir(id);
-        let bytes = fs::read(shim_dir.join(SHIM_INPUT_FILE))?;
+        let bytes = fs::read(paths.shim_dir(id).join(SHIM_INPUT_FILE))?;
         let shim_input = ShimInput::from_bytes(&bytes).map_err(io::Error::other)?;
+        CheckpointDirectory::with_input(paths, shim_input, agent_executable)
+    }
+
+    fn with_input(
+        paths: &Paths,
+        shim_input: ShimInput,
+        agent_executable: &Path,
+    ) -> io::Result<Self> {
+        let shim_dir = paths.shim_dir(shim_input.id);
         let launch = shim_input.assignment.launch.as_ref();
         let settings = launch.and_then(|launch| launch.checkpoint.as_ref());
         let (settings, (task, attempt)) = settings
             .zip(shim_input.chain.tasks().next())
             .ok_or_else(|| io::Error::other("the assignment has no checkpoints"))?;
+        let on_node = Directories::below(&Directories::root_on_node(&shim_dir), settings, attempt);
+        if settings.snapshots.is_none() {
+            let in_job = Directories::below(Path::new(&*settings.dir), settings, attempt);
+            let (roots, format) = (on_node.roots(&in_job), settings.format.clone());
+            let plan = Plan { roots, format, ..plan_of_gang(&shim_input) };
+            adoption::adopt_reporting_assignment(&shim_dir, plan)?;
+        }
         Ok(CheckpointDirectory {
             log_dir: paths.attempt_logs(shim_input.assignment.job, task, attempt),
             agent_executable: agent_executable.into(),
             format: settings.format.clone(),
-            keep_count: settings.managed.and_then(|managed| managed.keep_count),
+
             first_snapshot_name: settings
                 .snapshots
                 .as_ref()
                 .and_then(|snapshots| snapshots.paths.first())
                 .map(|path| name_of(path)),
-            on_node: Directories::below(&Directories::root_on_node(&shim_dir), settings, attempt),
-            in_job: Directories::below(Path::new(&*settings.dir), settings, attempt),
+            on_node,
             shim_dir,
             shim_input,
         })
+    }
+
+    /// Gives snapshots of its working directory to an assignment that has started without
+    /// checkpoints. Does nothing until its ranks run.
+    pub(crate) fn protect(
+        paths: &Paths,
+        id: AssignmentId,
+        agent_executable: &Path,
+    ) -> io::Result<()> {
+        let path = paths.shim_dir(id).join(SHIM_INPUT_FILE);
+        let mut shim_input = ShimInput::from_bytes(&fs::read(&path)?).map_err(io::Error::other)?;
+        let Plan { position, node_count, .. } = plan_of_gang(&shim_input);
+        let launch = shim_input.assignment.launch.as_mut().filter(|it| it.checkpoint.is_none());
+        let Some(launch) = launch else { return Ok(()) };
+        let Some(plan) = adoption::plan_of_workdir(&paths.shim_dir(id), launch) else {
+            return Ok(());
+        };
+        launch.checkpoint = Some(CheckpointSettings::of_working_directory());
+        let bytes = shim_input.to_bytes();
+        CheckpointDirectory::with_input(paths, shim_input, agent_executable)?.create()?;
+        Plan { position, node_count, ..plan }.write(&paths.shim_dir(id))?;
+        // The shim has read the file already. The stages that follow the exit read it again.
+        write_durably(&path, &bytes, 0o600).map_err(io::Error::other)
     }
 
     /// Creates the directory unless an earlier agent did, and makes the job's user its owner.
@@ -99,34 +136,32 @@ impl CheckpointDirectory {
         Ok(())
     }
 
-    /// Whether the shim has prepared the job's `checkpoint.path`.
-    pub(crate) fn has_started(&self) -> bool {
-        self.shim_dir.join(SNAPSHOT_PLAN_FILE).exists()
+    /// Whether scans may find anything. A job that reports has no late files before a capture.
+    pub(crate) fn needs_scans(&self) -> bool {
+        let is_path = self.first_snapshot_name.is_some();
+        self.shim_dir.join(if is_path { SNAPSHOT_PLAN_FILE } else { CAPTURED_PART_FILE }).exists()
+    }
+
+    pub(crate) fn assignment(&self) -> AssignmentId {
+        self.shim_input.id
+    }
+
+    /// Records the step of a reported checkpoint that this node has captured, and its archive
+    /// unless that is empty. Without the record, late files go unnoticed.
+    pub(crate) fn record_captured_part(&self, step: u64, hash: Option<Hash>) {
+        // Only a format leaves it open when the other ranks finish, and so repeats captures.
+        let part = hash.filter(|_| self.format.is_some()).map(|hash| (step, hash));
+        let record = serde_json::to_vec(&part).unwrap_or_default();
+        let _ = fs::write(self.shim_dir.join(CAPTURED_PART_FILE), record);
+    }
+
+    pub(crate) fn captured_part(&self) -> Option<(u64, Hash)> {
+        serde_json::from_slice(&fs::read(self.shim_dir.join(CAPTURED_PART_FILE)).ok()?).ok()
     }
 
     /// The number of nodes of the attempt.
     pub(crate) fn node_count(&self) -> usize {
         self.shim_input.assignment.nodes.len()
-    }
-
-    /// The scope of a request on the directory to which the job saves. `checkpoint` is the relative
-    /// path and the step of the checkpoint that the request concerns, if any.
-    pub(crate) fn scope_of_save_directory(&self, checkpoint: Option<(&str, u64)>) -> Scope {
-        self.scope(&self.on_node.save, &self.in_job.save, checkpoint)
-    }
-
-    /// The scope of a request on the restore directory. `checkpoint` is the relative path and the
-    /// step of the restored checkpoint.
-    pub(crate) fn scope_of_restore_directory(&self, checkpoint: (&str, u64)) -> Scope {
-        self.scope(&self.on_node.restore, &self.in_job.restore, Some(checkpoint))
-    }
-
-    /// Records that all files from before `time` are in an archive. `checkpoint` is the one that
-    /// was captured or restored with them.
-    pub(crate) fn record_capture(&self, time: SystemTime, checkpoint: Option<(&str, u64)>) {
-        let record = serde_json::to_vec(&(time, checkpoint)).unwrap_or_default();
-        // Without the record, the files are captured once more when the ranks exit.
-        let _ = fs::write(self.shim_dir.join(LAST_CAPTURE_FILE), record);
     }
 
     /// Records a save in `checkpoint.path`, which hang detection counts as progress.
@@ -135,45 +170,17 @@ impl CheckpointDirectory {
         let _ = file.and_then(|file| file.set_modified(SystemTime::now()));
     }
 
-    /// Whether the job may cause the events of [`super::late_files`].
-    pub(crate) fn may_have_late_files(&self) -> bool {
-        let launch = self.shim_input.assignment.launch.as_ref();
-        let has_outputs = launch.is_some_and(|launch| !launch.outputs.is_empty());
-        self.first_snapshot_name.is_none() && (self.has_format() || has_outputs)
-    }
-
-    /// Whether the job has a `checkpoint.format`.
-    pub(crate) fn has_format(&self) -> bool {
-        self.format.is_some()
-    }
-
     /// Whether large files are hashed in chunks, because all who may read them can verify those.
-    pub(crate) fn uses_chunks(&self) -> bool {
+    fn uses_chunks(&self) -> bool {
         let assignment = &self.shim_input.assignment;
         let settings = assignment.launch.as_ref().and_then(|launch| launch.managed_checkpoints());
         settings.is_some_and(|settings| settings.may_use_chunks)
     }
 
-    /// Whether this is the first of several nodes.
-    pub(crate) fn leads_gang(&self) -> bool {
-        self.shim_input.assignment.node_rank == 0 && self.node_count() > 1
-    }
-
-    /// Records the last part that this node has captured. Without the record, late files of that
-    /// checkpoint go unnoticed.
-    pub(crate) fn record_captured_part(&self, part: &CapturedPart) {
-        let record = serde_json::to_vec(part).unwrap_or_default();
-        let _ = fs::write(self.shim_dir.join(CAPTURED_PART_FILE), record);
-    }
-
-    pub(crate) fn captured_part(&self) -> Option<CapturedPart> {
-        serde_json::from_slice(&fs::read(self.shim_dir.join(CAPTURED_PART_FILE)).ok()?).ok()
-    }
-
     /// When this node's shim accepted the checkpoint report of `step`. That time is earlier and
     /// more exact than the time of the report's commit. If the shim has accepted a later report
     /// since, returns the Unix epoch, so that all files count as newer than the report.
-    pub(crate) fn report_accepted_at(&self, step: u64) -> Option<SystemTime> {
+    fn report_accepted_at(&self, step: u64) -> Option<SystemTime> {
         let accepted_at = checkpoint_accepted_at(&self.shim_dir)?;
         let is_latest = read_checkpoint(&self.shim_dir)?.step == step;
         Some(if is_latest { accepted_at } else { SystemTime::UNIX_EPOCH })
@@ -194,17 +201,47 @@ impl CheckpointDirectory {
         })
     }
 
-    /// Finds the files that have changed since the last capture. Treats the attempt as successful,
-    /// so that files which are named like a later checkpoint are included.
-    pub(crate) async fn survey(&self) -> io::Result<Survey> {
-        let bytes = fs::read(self.shim_dir.join(LAST_CAPTURE_FILE)).unwrap_or_default();
-        let record: Option<(SystemTime, Option<(String, u64)>)> =
-            serde_json::from_slice(&bytes).ok();
-        let (since, checkpoint) = record.unwrap_or((SystemTime::UNIX_EPOCH, None));
-        let scope =
-            self.scope_of_save_directory(checkpoint.as_ref().map(|(path, step)| (&**path, *step)));
-        let archive = None;
-        self.run(&Request::Survey(Scope { has_succeeded: true, ..scope }, since), archive).await
+    /// The input for a requested capture, with no archives to reuse and no files to borrow.
+    pub(crate) fn capture_input(&self, request: &CaptureRequest) -> CaptureInput {
+        let report = request.report.as_ref().filter(|report| report.snapshot.is_none());
+        let report = report.map(|report| {
+            // The reporting node knows when its shim accepted the report. The others know only the
+            // later time of its commit, which is rounded up, since the times of files are finer.
+            let committed_at = SystemTime::UNIX_EPOCH + Duration::from_millis(report.wall_ms + 1);
+            let accepted_at = self.report_accepted_at(report.step).filter(|_| request.is_reporter);
+            Report {
+                path: report.path.to_string(),
+                step: report.step,
+                is_reporter: request.is_reporter,
+                reported_at: accepted_at.unwrap_or(committed_at),
+            }
+        });
+        // All agents that can verify chunks can also restore shared archives.
+        let may_share = self.uses_chunks() || self.first_snapshot_name.is_some();
+        CaptureInput {
+            report,
+            has_succeeded: request.has_succeeded,
+            obsolete_directories: request.obsolete_directories.clone().unwrap_or_default(),
+            kept_steps: request.kept_steps.clone().unwrap_or_default(),
+            shared_count_max: if may_share {
+                SharedArchive::count_max(self.node_count())
+            } else {
+                0
+            },
+            uses_chunks: self.uses_chunks(),
+            ..CaptureInput::default()
+        }
+    }
+
+    /// Tries once to write a part to the directory `archives`. The helper checks the free space,
+    /// since only that process can see the size of the files.
+    pub(crate) async fn capture(
+        &self,
+        input: CaptureInput,
+        archives: &File,
+    ) -> io::Result<CaptureOutcome> {
+        let response: Vec<u8> = self.run(&Request::Capture(input), Some(archives)).await?;
+        minicbor::decode(&response).map_err(io::Error::other)
     }
 
     /// Runs `yard checkpoint-archive` for a request, and returns its response. A capture writes to
@@ -214,17 +251,13 @@ impl CheckpointDirectory {
         request: &Request,
         archive: Option<&File>,
     ) -> io::Result<T> {
-        let (executable, input) = (&self.agent_executable, &self.shim_input);
-        ArchiveProcess::start(executable, input, request, archive).await?.response().await
-    }
-
-    /// Like [`CheckpointDirectory::run`], for a request about snapshots.
-    pub(crate) async fn run_snapshot<T: DeserializeOwned>(
-        &self,
-        request: SnapshotRequest,
-        archive: Option<&File>,
-    ) -> io::Result<T> {
-        self.run(&Request::Snapshot(self.shim_dir.clone(), request), archive).await
+        run_archive_program(
+            (&self.agent_executable, &self.shim_dir),
+            &self.shim_input,
+            request,
+            archive,
+        )
+        .await
     }
 
     /// Reports a warning about checkpoints.
@@ -246,55 +279,36 @@ impl CheckpointDirectory {
     pub(crate) fn print_progress(&self, message: &str) {
         print_event(&self.shim_input, &self.log_dir, &EventKind::Checkpoint.note(message));
     }
-
-    fn scope(&self, on_node: &Path, in_job: &Path, checkpoint: Option<(&str, u64)>) -> Scope {
-        Scope {
-            directory: on_node.into(),
-            job_directory: in_job.into(),
-            format: self.format.clone(),
-            checkpoint: checkpoint.map(|(path, step)| (path.into(), step)),
-            restored_at: managed::restored_at(&self.shim_dir),
-            has_succeeded: false,
-            keep_count: self.keep_count,
-            shim_dir: Some(self.shim_dir.clone()),
-            position: self.shim_input.assignment.node_rank,
-        }
-    }
 }
 
-impl ArchiveProcess {
-    /// Starts the program as the user of an assignment. The program receives `archive` as its
-    /// stderr, because its stdout carries the response.
-    pub(crate) async fn start(
-        agent_executable: &Path,
-        shim_input: &ShimInput,
-        request: &Request,
-        archive: Option<&File>,
-    ) -> io::Result<ArchiveProcess> {
-        let settings = &shim_input.settings;
-        let login = shim_input.assignment.login.as_deref().unwrap_or_default();
-        let account = encode_account_argument(login, &settings.dropped_groups);
-        let mut command =
-            Command::from(Subprogram::CheckpointArchive { account }.command(agent_executable));
-        command.kill_on_drop(true);
-        command.stdin(Stdio::piped()).stdout(Stdio::piped());
-        command
-            .stderr(archive.map(File::try_clone).transpose()?.map_or(Stdio::null(), Stdio::from));
-        let mut child = command.spawn()?;
-        let mut line = serde_json::to_vec(request)?;
-        line.push(b'\n');
-        child.stdin.as_mut().expect("its stdin is piped").write_all(&line).await?;
-        Ok(ArchiveProcess(child))
-    }
+/// Runs `yard checkpoint-archive` as the user of an assignment. The program receives `archive` as
+/// its stderr, because its stdout carries the response. It is killed if the future is dropped.
+pub(crate) async fn run_archive_program<T: DeserializeOwned>(
+    (agent_executable, shim_dir): (&Path, &Path),
+    shim_input: &ShimInput,
+    request: &Request,
+    archive: Option<&File>,
+) -> io::Result<T> {
+    let login = shim_input.assignment.login.as_deref().unwrap_or_default();
+    let account = encode_account_argument(login, &shim_input.settings.dropped_groups);
+    let mut command =
+        Command::from(Subprogram::CheckpointArchive { account }.command(agent_executable));
+    command.kill_on_drop(true).stdin(Stdio::piped()).stdout(Stdio::piped());
+    command.stderr(archive.map(File::try_clone).transpose()?.map_or(Stdio::null(), Stdio::from));
+    let mut child = command.spawn()?;
+    let mut line = serde_json::to_vec(&(shim_dir, request))?;
+    line.push(b'\n');
+    child.stdin.as_mut().expect("its stdin is piped").write_all(&line).await?;
+    let output = child.wait_with_output().await?;
+    let response: Result<T, String> = serde_json::from_slice(&output.stdout).map_err(|_| {
+        io::Error::other(format!("yard checkpoint-archive failed ({})", output.status))
+    })?;
+    response.map_err(io::Error::other)
+}
 
-    /// Closes the program's input, and waits for its response.
-    pub(crate) async fn response<T: DeserializeOwned>(self) -> io::Result<T> {
-        let output = self.0.wait_with_output().await?;
-        let response: Result<T, String> = serde_json::from_slice(&output.stdout).map_err(|_| {
-            io::Error::other(format!("yard checkpoint-archive failed ({})", output.status))
-        })?;
-        response.map_err(io::Error::other)
-    }
+fn plan_of_gang(ShimInput { assignment, .. }: &ShimInput) -> Plan {
+    let node_count = assignment.nodes.len() as u32;
+    Plan { position: assignment.node_rank, node_count, ..Plan::default() }
 }
 
 /// Records an event of an attempt for `yard why`, and prints it in the attempt's logs.

@@ -2,22 +2,19 @@
 //! files.
 //!
 //! - `directory`: an assignment's checkpoint directory, and the program that reads and writes it.
-//! - `capture`: writes a part to an archive.
-//! - `snapshot`: watches a job's `checkpoint.path`, and captures the parts of its snapshots.
-//! - `late_files`: finds the files that a job with only `checkpoint.format` writes after a capture.
+//! - `adoption`: begins to track an assignment whose ranks already run.
+//! - `watch`: announces saves, and the files that follow them.
 //! - `download`: reads archives in chunks, from this node, other nodes or durable storage.
 //!
 //! `session::checkpoints` captures and copies checkpoints. `staging::checkpoint` restores one
 //! before an attempt, and delays the attempt's end until its last one is copied.
 
-mod capture;
+pub(crate) mod adoption;
 mod directory;
 pub(crate) mod download;
-pub(crate) mod late_files;
-pub(crate) mod snapshot;
+pub(crate) mod watch;
 
-pub(crate) use capture::{CaptureDestination, TryResult, try_capture};
-pub(crate) use directory::{ArchiveProcess, CheckpointDirectory, report_event};
+pub(crate) use directory::{CheckpointDirectory, report_event, run_archive_program};
 
 use crate::checkpoint_store::{ArchiveStore, NewArchives};
 use crate::cluster::{Cluster, link};
@@ -27,7 +24,7 @@ use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
-use tokio::sync::{Mutex, Semaphore, mpsc, oneshot, watch};
+use tokio::sync::{Mutex, Semaphore, mpsc, oneshot};
 use tokio::time::sleep;
 use yard_agent_base::paths::Paths;
 use yard_convert::wire::Payload;
@@ -45,7 +42,7 @@ const REPORT_RETRY_DELAY: Duration = Duration::from_secs(1);
 #[derive(Debug)]
 pub(crate) struct NodeCheckpoints {
     /// The parts that this node must capture, copy or keep; `None` until the leader has sent them.
-    pub(crate) work: watch::Sender<Option<NodeWork>>,
+    pub(crate) work: tokio::sync::watch::Sender<Option<NodeWork>>,
     pub(crate) store: Arc<ArchiveStore>,
     /// Allows only one prefetch of an archive at a time.
     pub(crate) prefetch_permits: Semaphore,
@@ -70,7 +67,7 @@ impl NodeCheckpoints {
         let store = Arc::new(ArchiveStore::new(paths.checkpoint_archives()));
         let (new_survivor_tx, new_survivor_rx) = mpsc::channel(1);
         Arc::new(NodeCheckpoints {
-            work: watch::Sender::new(None),
+            work: tokio::sync::watch::Sender::new(None),
             store,
             prefetch_permits: Semaphore::new(1),
             download_permits: Semaphore::new(CHUNK_DOWNLOADS_MAX),

@@ -9,18 +9,21 @@ use super::checkpoint_files::FileRestore;
 use super::progress::renewing_timeout;
 use super::{Stage, StageContext, StageFuture, StagedAssignment, interrupted_checkpoint};
 use crate::checkpoints::download::{DownloadError, Progress};
-use crate::checkpoints::{self, CheckpointDirectory, late_files, snapshot};
+use crate::checkpoints::watch::Watcher;
+use crate::checkpoints::{self, CheckpointDirectory};
 use crate::cluster::link;
 use crate::driver::StartFailure;
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
 use yard_agent_base::shim_dir::RECORD_FILE;
-use yard_agent_shim::checkpoints::managed::{Request, ResumeNotes, Survey, write_resume_choice};
-use yard_agent_shim::checkpoints::snapshot::{News, SnapshotRequest};
+use yard_agent_shim::checkpoints::program::Request;
+use yard_agent_shim::checkpoints::{
+    Directories, News, ResumeNotes, UnpackInput, Unpacked, write_resume_choice,
+};
 use yard_agent_shim::shim::record::RecordedState;
 use yard_common::ExitCause;
 use yard_common::cause::PrepareStep;
@@ -79,7 +82,10 @@ impl Stage for CheckpointStage {
             directory.create().map_err(account_failure)?;
             // The user may be unable to enter the agent's data directory. No checkpoint could then
             // be copied, although the job sees the directory through its mount.
-            directory.survey().await.map_err(|error| {
+            let root = Directories::root_on_node(&staged.shim_dir);
+            let unpack_nothing =
+                Request::Unpack(UnpackInput { directory: root, ..UnpackInput::default() });
+            directory.run::<Unpacked>(&unpack_nothing, None).await.map_err(|error| {
                 account_failure(io::Error::other(format!(
                     "the job's user cannot read its checkpoint directory: {error}; make the \
                      agent's data directory and its parents searchable by all users"
@@ -128,8 +134,7 @@ impl Stage for LastScanStage {
         Box::pin(async move {
             // `CheckpointStage` repeats the request, and handles its result.
             if let Ok(directory) = directory_of(staged)
-                && let Ok(News { notes, .. }) =
-                    directory.run_snapshot(finish_request(staged), None).await
+                && let Ok(News { notes, .. }) = directory.run(&finish_request(staged), None).await
             {
                 notes.iter().for_each(|note| directory.report(note));
             }
@@ -143,7 +148,7 @@ async fn wait_until_copied(staged: &StagedAssignment) {
     let context = &staged.context;
     let assignment = staged.shim_input.id;
     let has_new_files = match directory_of(staged) {
-        Ok(directory) => survey_after_exit(staged, &directory).await,
+        Ok(directory) => announce_exit(staged, &directory).await,
         Err(_) => false,
     };
     let event = CheckpointEvent::RanksExited { assignment, has_new_files };
@@ -165,50 +170,23 @@ async fn wait_until_copied(staged: &StagedAssignment) {
     }
 }
 
-/// Returns whether the job has left files that have not been captured yet. On the first node, also
-/// adds a note for the user if the capture will omit older checkpoints.
-async fn survey_after_exit(staged: &StagedAssignment, directory: &CheckpointDirectory) -> bool {
-    // If the survey fails, so will the capture, which reports the cause.
-    if directory.first_snapshot_name.is_some() {
-        let Ok(news) = directory.run_snapshot(finish_request(staged), None).await else {
-            return true;
-        };
-        let cluster = &staged.context.cluster;
-        return snapshot::announce(cluster, directory, staged.shim_input.id, news)
-            .await
-            .has_new_files;
-    }
+/// Announces the last save, and returns whether the job has left files that no capture has.
+async fn announce_exit(staged: &StagedAssignment, directory: &CheckpointDirectory) -> bool {
+    let request = finish_request(staged);
+    // If the scan fails, so will the capture, which reports the cause.
+    let Ok(news) = directory.run::<News>(&request, None).await else { return true };
     let StageContext { cluster, checkpoints, .. } = &*staged.context;
-    let has_failed = last_exit_cause(staged) != Some(ExitCause::Exited(0));
-    late_files::check_after_exit(
-        cluster,
-        checkpoints,
-        directory,
-        (staged.shim_input.id, has_failed),
-    )
-    .await;
-    let Ok(survey) = directory.survey().await else { return true };
-    if let Some(path) = survey.omitted_path.filter(|_| staged.shim_input.assignment.node_rank == 0)
-    {
-        directory.note(&format!(
-            "the copy of the last checkpoint omits others, such as {path}; to include more, raise \
-             checkpoint.keep"
-        ));
-    }
-    survey.has_new_files
+    let watcher = Watcher { cluster, checkpoints, directory };
+    watcher.announce(&news).await;
+    watcher.repeat_ignored_capture().await;
+    news.has_new_files
 }
 
-/// The request for the last scan. A shell reports a signal as a code above 128.
-fn finish_request(staged: &StagedAssignment) -> SnapshotRequest {
-    match last_exit_cause(staged) {
-        Some(ExitCause::Exited(..=128)) => SnapshotRequest::Finish,
-        _ => SnapshotRequest::FinishAfterKill,
-    }
-}
-
-fn last_exit_cause(staged: &StagedAssignment) -> Option<ExitCause> {
+/// The request for the last scan.
+fn finish_request(staged: &StagedAssignment) -> Request {
     let record = RecordedState::read(&staged.shim_dir.join(RECORD_FILE)).unwrap_or_default();
-    record.exits.last().map(|exit| exit.cause)
+    let cause = record.exits.last().map(|exit| exit.cause);
+    Request::Finish { has_failed: cause != Some(ExitCause::Exited(0)) }
 }
 
 fn directory_of(staged: &StagedAssignment) -> io::Result<CheckpointDirectory> {
@@ -238,7 +216,7 @@ async fn restore(
     progress: &Arc<Progress>,
 ) -> io::Result<()> {
     let mut files = FileRestore::new(staged, directory, progress);
-    let mut conflict = None;
+    let mut unpacked = None;
     let mut most_bytes = 0;
     let mut deadline = Instant::now() + RESTORE_RETRY_TIMEOUT;
     let mut last_cause = "its nodes are lost".to_string();
@@ -266,8 +244,8 @@ async fn restore(
             .run(point, directory.on_node.restore.join(subdirectory_for(directory, point)))
             .await
         {
-            Ok(path) => {
-                conflict = path;
+            Ok(result) => {
+                unpacked = Some(result);
                 break plan;
             }
             Err(DownloadError::Unreadable(cause)) => {
@@ -291,36 +269,25 @@ async fn restore(
     if let Some(attempt) = &plan.signed_attempt {
         interrupted_checkpoint::store_signed_attempt(&staged.shim_dir, attempt)?;
     }
-    finish_restore(staged, directory, &plan, conflict).await
+    finish_restore(staged, directory, &plan, unpacked)
 }
 
 /// Records for the shim what the attempt resumes from, with the notes for the user.
-async fn finish_restore(
+fn finish_restore(
     staged: &StagedAssignment,
     directory: &CheckpointDirectory,
     plan: &ResumePlan,
-    conflict: Option<PathBuf>,
+    unpacked: Option<Unpacked>,
 ) -> io::Result<()> {
-    let checkpoint = plan.checkpoint.as_ref().map(|point| (&*point.path, point.step));
-    let mut resume_from = None;
-    if let Some(point) = &plan.checkpoint {
-        let path = if directory.first_snapshot_name.is_some() {
-            let path = subdirectory_for(directory, point).join(&*point.path);
-            path.components().as_path().to_string_lossy().into()
-        } else {
-            let scope = directory.scope_of_restore_directory((&point.path, point.step));
-            directory.run(&Request::FinishRestore(scope), /* archive */ None).await?
-        };
-        resume_from = Some((path, point.step));
-    }
-    // The restored files are in an archive already. Mark them as captured, so that they do not
-    // count as new files when the ranks exit.
-    directory.record_capture(SystemTime::now(), checkpoint);
+    let resume_from = plan.checkpoint.as_ref().zip(unpacked.as_ref()).map(|(point, unpacked)| {
+        let path = subdirectory_for(directory, point).join(&unpacked.resume_path);
+        (path.components().as_path().to_string_lossy().into(), point.step)
+    });
     let mut notes = ResumeNotes::default();
     if staged.shim_input.assignment.node_rank == 0 {
         let attempt = staged.shim_input.chain.tasks().next().map_or(1, |(_, attempt)| attempt.0);
+        let conflict = unpacked.and_then(|unpacked| unpacked.conflict);
         notes = resume_notes(attempt, plan, directory.first_snapshot_name.is_some(), conflict);
-        notes.others.extend(companion_note(directory, checkpoint).await);
     }
     write_resume_choice(&staged.shim_dir, resume_from, plan, notes)
 }
@@ -329,25 +296,6 @@ async fn finish_restore(
 /// another job's `$YARD_CHECKPOINT_DIR` becomes the first of those paths.
 fn subdirectory_for(directory: &CheckpointDirectory, point: &ResumePoint) -> PathBuf {
     directory.first_snapshot_name.clone().filter(|_| !point.is_snapshot).unwrap_or_default().into()
-}
-
-/// A note that the *companions*, the other files that were restored with the checkpoint, will be
-/// missing from later checkpoints. It applies only to `checkpoint.mode: published`, in which the
-/// job saves to a directory other than the restored one.
-async fn companion_note(
-    directory: &CheckpointDirectory,
-    checkpoint: Option<(&str, u64)>,
-) -> Option<String> {
-    let is_published_mode = directory.on_node.restore != directory.on_node.save;
-    let checkpoint = checkpoint.filter(|_| is_published_mode)?;
-    let changed_after = SystemTime::UNIX_EPOCH;
-    let request = Request::Survey(directory.scope_of_restore_directory(checkpoint), changed_after);
-    let survey: Survey = directory.run(&request, /* archive */ None).await.ok()?;
-    Some(format!(
-        "other files of the earlier attempt, such as {}, are next to $YARD_RESUME_FROM; later \
-         checkpoints include them only if the job copies them to $YARD_CHECKPOINT_DIR",
-        survey.companion?
-    ))
 }
 
 async fn request_plan(staged: &StagedAssignment) -> io::Result<ResumePlan> {

@@ -11,10 +11,10 @@ use std::io::{self, Write};
 use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
 use std::sync::Arc;
-use yard_agent_shim::checkpoints::managed::{
-    Directories, MANIFEST_SUFFIX, PartOwner, Request, UnpackInput,
+use yard_agent_shim::checkpoints::program::Request;
+use yard_agent_shim::checkpoints::{
+    Directories, MANIFEST_SUFFIX, UnpackInput, Unpacked, unpack_order,
 };
-use yard_agent_shim::checkpoints::snapshot::unpack_order;
 use yard_common::id::TaskId;
 use yard_core::checkpoints::{Holder, PartLocation, ResumePoint};
 use yard_runtime::archive::{CHUNK_BYTES, Manifest};
@@ -46,13 +46,12 @@ impl<'a> FileRestore<'a> {
         FileRestore { staged, directory, progress, planned: None }
     }
 
-    /// Restores a checkpoint into `target`. Returns a file of which two parts have different
-    /// versions, if there is one.
+    /// Restores a checkpoint into `target`.
     pub(super) async fn run(
         &mut self,
         point: &ResumePoint,
         target: PathBuf,
-    ) -> Result<Option<PathBuf>, DownloadError> {
+    ) -> Result<Unpacked, DownloadError> {
         let context = &self.staged.context;
         let mut parts = point.parts.clone();
         parts.sort_by_key(|part| unpack_order(part.id.position, self.position()));
@@ -73,9 +72,14 @@ impl<'a> FileRestore<'a> {
                 "with restore: own, each node lacks the large files of the others, such as {path}"
             ));
         }
-        let parts = parts.iter().map(|part| (part.hash.0, self.owner_of(part))).collect();
-        let request =
-            Request::Unpack(UnpackInput { directory: target, parts, may_omit_files: only_own });
+        let request = Request::Unpack(UnpackInput {
+            directory: target,
+            parts: parts.iter().map(|part| (part.hash.0, part.id.position)).collect(),
+            may_omit_files: only_own,
+            checkpoint: (*point.path).into(),
+            needs_last_ckpt: self.directory.first_snapshot_name.is_none()
+                && self.directory.format.as_deref() == Some("lightning"),
+        });
         let downloads = context.checkpoints.store.hand_over(&planned.destination.partial)?;
         Ok(self.directory.run(&request, Some(&downloads.handle)).await?)
     }
@@ -174,19 +178,6 @@ impl<'a> FileRestore<'a> {
         let settings = self.staged.launch.managed_checkpoints();
         settings.is_some_and(|settings| settings.restores_own_part)
             && point.node_count as usize == self.directory.node_count()
-    }
-
-    fn owner_of(&self, part: &PartLocation) -> PartOwner {
-        // If this gang is smaller than the one that saved the checkpoint, its first node owns the
-        // extra parts.
-        let has_position = (part.id.position as usize) < self.directory.node_count();
-        let owner_position = if has_position { part.id.position } else { 0 };
-        // A snapshot has its own record of which node owns each file.
-        if owner_position == self.position() && self.directory.first_snapshot_name.is_none() {
-            PartOwner::ThisNode
-        } else {
-            PartOwner::OtherNode
-        }
     }
 
     fn position(&self) -> u32 {

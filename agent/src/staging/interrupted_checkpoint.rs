@@ -6,9 +6,7 @@
 
 use super::{StageContext, StagedAssignment};
 use crate::checkpoint_store::NewArchives;
-use crate::checkpoints::{
-    CaptureDestination, CheckpointDirectory, NewSurvivor, TryResult, to_cause, try_capture,
-};
+use crate::checkpoints::{CheckpointDirectory, NewSurvivor, to_cause};
 use crate::cluster::link;
 use std::fs;
 use std::io;
@@ -17,6 +15,7 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep};
 use yard_agent_base::shim_dir::SIGNED_ATTEMPT_FILE;
+use yard_agent_shim::checkpoints::{CaptureInput, CaptureOutcome};
 use yard_common::id::Incarnation;
 use yard_convert::wire::Payload;
 use yard_core::agent::AssignmentId;
@@ -152,18 +151,12 @@ async fn capture(
     directory: &CheckpointDirectory,
     request: &CaptureRequest,
 ) -> io::Result<(NewArchives, Archive)> {
-    let known_fingerprint = None;
     let file = context.checkpoints.store.create_directory()?;
-    let destination = CaptureDestination {
-        archives: &file,
-        may_share: false,
-        may_borrow: false,
-        reusable_hashes: &[],
-    };
-    match try_capture(destination, directory, request, known_fingerprint).await? {
-        TryResult::Captured(archive, _) => Ok((file, archive)),
-        TryResult::NotReady(cause) => Err(io::Error::other(cause)),
-        TryResult::Superseded | TryResult::Unchanged => {
+    let input = CaptureInput { shared_count_max: 0, ..directory.capture_input(request) };
+    match directory.capture(input, &file.handle).await? {
+        CaptureOutcome::Captured(archive, _) => Ok((file, archive)),
+        CaptureOutcome::NotReady(cause) => Err(io::Error::other(cause)),
+        CaptureOutcome::Superseded | CaptureOutcome::Unchanged(_) => {
             Err(io::Error::other("the job had begun to overwrite or delete it"))
         }
     }

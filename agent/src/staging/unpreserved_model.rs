@@ -2,20 +2,19 @@
 //! out at the first node failure.
 
 use super::StagedAssignment;
-use crate::checkpoints::{ArchiveProcess, report_event};
-use std::path::{Path, PathBuf};
+use crate::checkpoints::adoption::plan_of_workdir;
+use crate::checkpoints::{report_event, run_archive_program};
 use std::time::{Duration, UNIX_EPOCH};
 use tokio::time::sleep;
-use yard_agent_base::shim_dir::WRITABLE_LAYER_DIR;
-use yard_agent_data::outputs::{BaseDirectory, COLLECTION_PLAN_FILE, CollectionPlan, PathInBase};
-use yard_agent_shim::checkpoints::managed::Request;
+use yard_agent_base::shim_dir::SNAPSHOT_PLAN_FILE;
+use yard_agent_shim::checkpoints::program::Request;
 use yard_common::node_event::EventKind;
 
 /// The time before the first search, so that short jobs have none. It doubles up to the maximum.
-const PAUSE_MIN: Duration = Duration::from_secs(30);
-const PAUSE_MAX: Duration = Duration::from_secs(5 * 60);
+const PAUSE_MIN: Duration = Duration::from_secs(10);
+const PAUSE_MAX: Duration = Duration::from_secs(60);
 /// How long a job must keep running after a search has found a model.
-const CONFIRMATION_DELAY: Duration = Duration::from_secs(15);
+const CONFIRMATION_DELAY: Duration = Duration::from_secs(10);
 
 /// Searches the working directory from time to time, until it has warned.
 pub(super) async fn watch(staged: &StagedAssignment) {
@@ -36,39 +35,28 @@ pub(super) async fn watch(staged: &StagedAssignment) {
         }
         // The job may have saved its final model, and be about to exit.
         sleep(CONFIRMATION_DELAY).await;
-        if let Some(warning) = search(staged).await {
+        if let Some(model) = search(staged).await {
+            let job = shim_input.assignment.job;
+            let warning = format!(
+                "the job has saved {model}, but would start from the beginning after a node \
+                 failure. If its script resumes from that file, run `yard set {job} --checkpoint`, \
+                 or add to the job file: checkpoint: true"
+            );
             let log_dir = context.paths.attempt_logs(shim_input.assignment.job, task, attempt);
             return report_event(shim_input, &log_dir, &EventKind::Checkpoint.warning(warning));
         }
     }
 }
 
-/// Returns the warning if there is a model. A search that fails finds none.
+/// Returns the path of a model, unless the job is protected by now. A search that fails finds none.
 async fn search(staged: &StagedAssignment) -> Option<String> {
-    let (executable, request) = (&staged.context.agent_executable, request_for(staged)?);
-    let process = ArchiveProcess::start(executable, &staged.shim_input, &request, None).await;
-    process.ok()?.response().await.ok()?
-}
-
-/// `None` unless the ranks run, in a directory that is deleted with the attempt.
-fn request_for(staged: &StagedAssignment) -> Option<Request> {
-    let plan = CollectionPlan::read(&staged.shim_dir)?;
-    let started_at = staged.shim_dir.join(COLLECTION_PLAN_FILE).metadata().ok()?.modified().ok()?;
-    let PathInBase { base, path } = plan.undeclared_files_root?;
-    let workdir = match base {
-        BaseDirectory::Scratch => {
-            let below_code =
-                staged.launch.workdir.as_deref().filter(|_| staged.launch.code.is_some());
-            let below_code = Some(Path::new(below_code.unwrap_or_default()))
-                .filter(|path| path.is_relative())?;
-            PathBuf::from(plan.scratch_directory).join(path).join(below_code)
-        }
-        BaseDirectory::WritableLayer => {
-            staged.shim_dir.join(WRITABLE_LAYER_DIR).join("upper").join(path)
-        }
-        BaseDirectory::Inputs | BaseDirectory::StepLayer(_) => return None,
-    };
-    // The code's files may have the same time as the plan, which is written right after them.
-    let started_wall_ms = started_at.duration_since(UNIX_EPOCH).ok()?.as_millis() as u64 + 1;
-    Some(Request::FindUnpreservedModel(workdir, started_wall_ms))
+    let StagedAssignment { shim_input, launch, context, shim_dir } = staged;
+    let is_protected = shim_dir.join(SNAPSHOT_PLAN_FILE).exists();
+    let plan = plan_of_workdir(shim_dir, launch).filter(|_| !is_protected)?;
+    // The code's files may have the same time as the start, which is recorded right after them.
+    let started_wall_ms =
+        plan.adopted_start?.duration_since(UNIX_EPOCH).ok()?.as_millis() as u64 + 1;
+    let request = Request::FindUnpreservedModel(plan.roots[0].on_node.clone(), started_wall_ms);
+    let program = (&*context.agent_executable, &**shim_dir);
+    run_archive_program(program, shim_input, &request, None).await.ok()?
 }

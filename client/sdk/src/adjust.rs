@@ -48,6 +48,7 @@ pub fn describe_changes(old_job: &v1::Job, new_job: &v1::Job) -> String {
     let format_running_max =
         |max: Option<u32>| max.map_or("no limit".into(), |max| max.to_string());
     let fields = [
+        ("checkpoint", old_job.has_checkpoints.to_string(), new_job.has_checkpoints.to_string()),
         ("priority", old_job.priority.to_string(), new_job.priority.to_string()),
         (
             "time limit",

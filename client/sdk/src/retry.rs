@@ -4,9 +4,11 @@
 mod batch;
 mod clone;
 mod code;
+mod rehearsal;
 mod trials;
 
 pub use clone::{CloneScope, CloneSelection, ClonedJob, clone_job};
+pub use rehearsal::submit_rehearsal;
 
 use crate::cluster::Cluster;
 use crate::code::{BUNDLE_MISSING_ERROR, CodeBundle};

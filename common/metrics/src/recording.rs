@@ -13,7 +13,7 @@ use crate::report::{QUOTED_INPUT_SEPARATOR, Report};
 use crate::series::{Point, Series};
 use crate::steps::{StepTime, StepTimer, StepTimes};
 use minicbor::{Decode, Encode};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 /// Identifies a series within an attempt.
@@ -51,6 +51,9 @@ pub struct Recording {
     /// The times of the attempt's first and last step, and of its saves.
     #[n(6)]
     pub step_times: Option<StepTimes>,
+    /// The names of the metrics whose steps the job has not numbered; `None` if there are none.
+    #[n(7)]
+    pub unnumbered_names: Option<BTreeSet<String>>,
 }
 
 impl Recording {
@@ -97,6 +100,9 @@ impl Recording {
             let is_within_series_limit =
                 self.series.len() < SERIES_MAX || self.series.contains_key(&key);
             if is_within_series_limit && key.name.len() <= METRIC_NAME_BYTES_MAX {
+                if other.unnumbered_names.as_ref().is_some_and(|names| names.contains(&key.name)) {
+                    self.unnumbered_names.get_or_insert_default().insert(key.name.clone());
+                }
                 self.series.entry(key).or_default().merge(series);
             }
         }
@@ -209,6 +215,9 @@ impl Recorder {
             let point = Point { index, step: report.step.unwrap_or(next_step), wall_ms, value };
             let is_numbered_by_job = report.step.is_some();
             self.step_timer.record_step(StepTime { wall_ms, step: point.step }, is_numbered_by_job);
+            if !is_numbered_by_job {
+                self.batch.unnumbered_names.get_or_insert_default().insert(key.name.clone());
+            }
             self.last_points.insert(key.clone(), point);
             self.batch.series.entry(key).or_default().points.push(point);
             self.batch_point_count += 1;

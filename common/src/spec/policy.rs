@@ -14,7 +14,7 @@ mod checkpoint_short_form;
 
 pub use checkpoint_format::{CheckpointFormat, StepPattern};
 #[doc(hidden)]
-pub use checkpoint_path::expand_resume_argument;
+pub use checkpoint_path::{expand_resume_argument, step_of_save};
 pub(crate) use checkpoint_short_form::expand as expand_checkpoint;
 
 use super::declare::{keyword_enum, record};

@@ -49,6 +49,9 @@ impl State {
                 self.assign_trial_parameters(context, *job, *revision, trial_parameters)
             }
             JobCommand::Remove(job) => self.remove_job(context, *job),
+            JobCommand::Protect { job, revision, spec, policy } => {
+                self.protect_job(context, (*job, *revision), spec, *policy)
+            }
             JobCommand::Kill { job, tasks } => self.kill_attempts_of_tasks(context, *job, *tasks),
         }
     }

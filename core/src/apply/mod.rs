@@ -33,6 +33,7 @@ mod outcome;
 mod plan;
 mod portal;
 mod progress;
+mod protect;
 mod provision;
 mod recall;
 mod repair;

@@ -1,6 +1,6 @@
 //! Commands about the lifecycle of a job.
 
-use crate::job::CompiledJob;
+use crate::job::{CheckpointPolicy, CompiledJob};
 use crate::search::SampledParameters;
 use minicbor::{Decode, Encode};
 use yard_common::id::{JobId, QueueId, TaskIndex, TaskRange, WorkspaceId};
@@ -126,6 +126,22 @@ pub enum JobCommand {
         /// The tasks whose attempts are killed; `None` for all.
         #[n(1)]
         tasks: Option<TaskRange>,
+    },
+    /// Gives a job without checkpoints snapshots of its working directory, even while it runs.
+    #[n(13)]
+    Protect {
+        /// The job.
+        #[n(0)]
+        job: JobId,
+        /// The revision from which `spec` was derived.
+        #[n(1)]
+        revision: u32,
+        /// The job's spec, with `checkpoint`.
+        #[n(2)]
+        spec: Box<str>,
+        /// The compiled waits of that field.
+        #[n(3)]
+        policy: CheckpointPolicy,
     },
 }
 

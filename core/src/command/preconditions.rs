@@ -497,6 +497,10 @@ fn job_preconditions(command: &JobCommand) -> Preconditions {
         JobCommand::Adjust { adjustment, .. } if adjustment.force_marker.is_some() => {
             BY_OPERATOR.with_required_level(feature::replay::GUARANTEES)
         }
+        JobCommand::Protect { job, .. } => {
+            Preconditions::issued_by(RequiredActor::OwnerOrOperator(*job))
+                .with_required_level(feature::VERIFIED_RESULTS)
+        }
         JobCommand::Kill { job, .. } => {
             Preconditions::issued_by(RequiredActor::OwnerOrOperator(*job))
                 .with_required_level(feature::replay::GUARANTEES)
@@ -528,6 +532,7 @@ fn required_level_of_job(compiled: &CompiledJob) -> FeatureLevel {
         || compiled.shared_storage_marker.is_some()
         || compiled.pinned_data.is_some()
         || compiled.retention.is_some()
+        || compiled.protection_marker.is_some()
         || compiled.chained_outputs_marker.is_some()
     {
         return feature::VERIFIED_RESULTS;

@@ -155,6 +155,10 @@ pub struct CompiledJob {
     /// node can save those of a whole chain together. Never `Some(false)`.
     #[n(36)]
     pub chained_outputs_marker: Option<bool>,
+    /// `Some(true)` if the job has got snapshots of its working directory after its submission.
+    /// Its shape then lacks their capabilities, which all agents have. Never `Some(false)`.
+    #[n(37)]
+    pub protection_marker: Option<bool>,
 }
 
 /// A finished array of which a new job repeats some tasks, and inherits the others.
@@ -291,29 +295,33 @@ impl CompiledJob {
     #[must_use]
     pub fn saves_results(&self) -> bool {
         let mut required_capabilities = self.shape.selector.required_capabilities.iter().flatten();
-        required_capabilities.any(|name| **name == *capability::SAVE)
+        self.protection_marker.is_some()
+            || required_capabilities.any(|name| **name == *capability::SAVE)
     }
 
     /// Whether the cluster copies the job's checkpoints from the nodes' own disks.
     #[must_use]
     pub fn has_managed_checkpoints(&self) -> bool {
         let mut required_capabilities = self.shape.selector.required_capabilities.iter().flatten();
-        self.checkpoint.is_some()
-            && required_capabilities.any(|name| **name == *capability::MANAGED_CHECKPOINTS)
+        self.protection_marker.is_some()
+            || self.checkpoint.is_some()
+                && required_capabilities.any(|name| **name == *capability::MANAGED_CHECKPOINTS)
     }
 
     /// Whether the job's managed checkpoints are snapshots of its `checkpoint.path`.
     #[must_use]
     pub fn has_snapshots(&self) -> bool {
         let mut required_capabilities = self.shape.selector.required_capabilities.iter().flatten();
-        required_capabilities.any(|name| **name == *capability::SNAPSHOTS)
+        self.protection_marker.is_some()
+            || required_capabilities.any(|name| **name == *capability::SNAPSHOTS)
     }
 
     /// Whether the job's managed checkpoints may have files that are hashed in chunks.
     #[must_use]
     pub fn has_chunked_checkpoints(&self) -> bool {
         let mut required_capabilities = self.shape.selector.required_capabilities.iter().flatten();
-        required_capabilities.any(|name| **name == *capability::CHECKPOINT_CHUNKS)
+        self.protection_marker.is_some()
+            || required_capabilities.any(|name| **name == *capability::CHECKPOINT_CHUNKS)
     }
 
     /// Whether the job has `checkpoint.restore: own`.

@@ -197,6 +197,16 @@ fn exec_shell(spec: &JobSpec) -> &str {
     words.find(is_shell).unwrap_or("/bin/sh")
 }
 
+impl CheckpointSettings {
+    /// The settings of `checkpoint: true`.
+    #[must_use]
+    pub fn of_working_directory() -> CheckpointSettings {
+        let mut settings = compile_checkpoint_settings(&policy::Checkpoint::of_working_directory());
+        settings.managed.iter_mut().for_each(|managed| managed.may_use_chunks = true);
+        settings
+    }
+}
+
 fn compile_checkpoint_settings(checkpoint: &policy::Checkpoint) -> CheckpointSettings {
     CheckpointSettings {
         dir: checkpoint.dir.as_str().into(),

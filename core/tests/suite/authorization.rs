@@ -202,6 +202,7 @@ fn allowed_job_actors(command: &JobCommand) -> &'static [ActorKey] {
         | JobCommand::Cancel { .. }
         | JobCommand::Requeue { .. }
         | JobCommand::Kill { .. }
+        | JobCommand::Protect { .. }
         | JobCommand::Hold { .. }
         | JobCommand::Release(_)
         | JobCommand::Suspend { .. }
@@ -426,6 +427,12 @@ fn job_commands(fixture: &Fixture, job: JobId) -> Vec<Command> {
         JobCommand::Cancel { job, tasks: None, reason: no_reason() },
         JobCommand::Requeue { job, tasks: None },
         JobCommand::Kill { job, tasks: None },
+        JobCommand::Protect {
+            job,
+            revision: 0,
+            spec: "{}".into(),
+            policy: yard_core::job::CheckpointPolicy { wait_ms: 0, total_wait_ms_max: 0 },
+        },
         JobCommand::Hold { job, reason: no_reason() },
         JobCommand::Release(job),
         JobCommand::Suspend { job, reason: no_reason() },

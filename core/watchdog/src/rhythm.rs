@@ -23,6 +23,9 @@ pub type LogId = u64;
 pub enum ReportKind {
     /// The steps of its metrics.
     Metrics,
+    /// Metrics without steps. They count only if the logs show no rhythm, since a thread may report
+    /// them while the training hangs.
+    UnnumberedMetrics,
     /// The steps of its checkpoints.
     Checkpoints,
     /// The saves in its `checkpoint.path`, which have no steps.
@@ -103,7 +106,12 @@ impl Tracker {
         let had_rhythm = self.rhythms().next().is_some();
         let ReportedSteps { step, count, at_ms } = steps;
         let slot = match kind {
-            ReportKind::Metrics => &mut self.metrics,
+            ReportKind::UnnumberedMetrics
+                if self.logs.values().any(|log| log.rhythms().next().is_some()) =>
+            {
+                return;
+            }
+            ReportKind::Metrics | ReportKind::UnnumberedMetrics => &mut self.metrics,
             ReportKind::Checkpoints => &mut self.checkpoints,
             ReportKind::Saves => &mut self.saves,
         };

@@ -58,8 +58,8 @@ fn a_fixed_name_is_restored_in_place_and_the_outputs_of_all_attempts_are_fetched
     write_job(home, fields, FIXED_NAME_SCRIPT);
     let run = cluster.yard(&["run", "job.yaml", "--fetch=results"]).spawn();
     await_true("the job exists", || cluster.yard(&["show", "last"]).run().exit_code == 0);
-    let rehearsal = cluster.yard(&["rehearse", "last"]).run();
-    rehearsal.assert_stderr_has(&["restarting from the copy"]);
+    let rehearsal = cluster.yard(&["rehearse", "last", "--in-place"]).run();
+    rehearsal.assert_stderr_has(&["restarting, and waiting"]);
     let run = run.wait();
     assert_eq!(run.exit_code, 0, "{run}");
     run.assert_stdout_has(&["loaded 1 from /", "/code/out/ckpt"]);
@@ -67,6 +67,70 @@ fn a_fixed_name_is_restored_in_place_and_the_outputs_of_all_attempts_are_fetched
     assert_eq!(read(home, "results/model/best"), "best of attempt 1\n");
     assert_eq!(read(home, "results/checkpoint/out/final"), "final\n");
     assert!(!home.work_dir().join("results/checkpoint/.yard-snapshot-0").exists());
+}
+
+#[test]
+fn a_rehearsal_tests_a_copy_and_leaves_the_job_running() {
+    let cluster = Cluster::start(1);
+    let home = &cluster.home;
+    let script = format!("[ \"$1\" != --wrong ] || exit 2{FIXED_NAME_SCRIPT}");
+    let submit_with = |flag: &str| {
+        let fields = format!("checkpoint: {{path: out, resume_args: {flag} $YARD_RESUME_FROM}}");
+        submit(home, &fields, &script)
+    };
+    let (right, wrong) = (submit_with("--resume"), submit_with("--wrong"));
+    let failing = cluster.yard(&["rehearse", &wrong]).spawn();
+    cluster.yard(&["rehearse", &right]).run_ok().assert_stderr_has(&["passed: job"]);
+    failing.wait().assert_stderr_has(&["ended before it saved"]);
+    for job in [&right, &wrong] {
+        let shown = cluster.yard(&["show", job, "-o", "json"]).run_ok().json();
+        assert_eq!((&shown["state"], &shown["attempt"]), (&"Running".into(), &1.into()));
+    }
+    let listing = cluster.yard(&["ls", "--all"]).run_ok().stdout;
+    assert_eq!(listing.matches("rehearsal-").count(), 1, "only the failed copy stays: {listing}");
+    let next_command = "next attempt: sh train.sh --resume out/ckpt";
+    cluster.yard(&["show", &right]).run_ok().assert_stdout_has(&[next_command]);
+}
+
+#[test]
+fn a_running_job_is_protected_with_the_saves_that_it_has_made() {
+    let cluster = Cluster::start(1);
+    let script = r#"[ -e 2.pt ] && exec cat 1.pt 2.pt train.sh $YARD_OUTPUT_MODEL/best
+        printf 'one,' > 1.pt; printf 'two,' > 2.pt; printf best > $YARD_OUTPUT_MODEL/best
+        echo saved; exec sleep 1000"#;
+    let job = submit(&cluster.home, "outputs: [model]", script);
+    await_true("the job has saved", || {
+        cluster.yard(&["logs", &job]).run().stdout.contains("saved")
+    });
+    let protection = cluster.yard(&["set", &job, "--checkpoint"]).run_ok();
+    protection.assert_stdout_has(&["checkpoint: false -> true"]);
+    await_durable_snapshot(&cluster.home, &job, 1);
+    cluster.yard(&["requeue", &job]).run_ok();
+    cluster.yard(&["wait", &job]).run_ok();
+    let logs = cluster.yard(&["logs", &job]).run_ok().stdout;
+    assert_eq!(logs.trim_end(), format!("one,two,{script}best"));
+}
+
+#[test]
+fn a_job_that_continues_the_best_trial_gets_its_parameters() {
+    let cluster = Cluster::start(1);
+    let script = r#"echo "$*"; case $* in *--lr=3*) loss=1;; *) loss=2;; esac
+        printf '\0' > weights; yard report loss=$loss"#;
+    let search = "search: {lr: [3, 5], depth: [7], metric: loss, goal: min, pass: flags}";
+    let search = submit(&cluster.home, &format!("checkpoint: true\n{search}"), script);
+    cluster.yard(&["wait", &search]).run_ok();
+    let fields = format!("checkpoint: {{path: ., from: '{search}:best'}}\nargs: [--depth, 9]");
+    let job = submit(&cluster.home, &fields, script);
+    cluster.yard(&["wait", &job]).run_ok();
+    assert_eq!(cluster.yard(&["logs", &job]).run_ok().stdout, "--depth 9 --lr=3\n");
+
+    let best = format!("{search}:best");
+    let retry =
+        cluster.yard(&["retry", &best, "--set", &format!("checkpoint.from={best}")]).run_ok();
+    cluster.yard(&["wait", retry.stdout.trim()]).run_ok();
+    let logs = cluster.yard(&["logs", retry.stdout.trim()]).run_ok();
+    logs.assert_stdout_has(&["--lr=3"]);
+    logs.assert_stderr_has(&["resumes from weights"]);
 }
 
 #[test]
@@ -79,7 +143,7 @@ fn a_rehearsal_shows_that_a_job_starts_over_and_a_new_job_continues_from_the_kep
         [ $YARD_ATTEMPT = 1 ] && [ -z "$1" ] && step=50
         mkdir -p out; printf '\0' > out/step-$step; exec sleep 1000"#;
     let job = submit(home, "checkpoint: {path: out}", script);
-    let rehearsal = cluster.yard(&["rehearse", &job]).run_expecting(1);
+    let rehearsal = cluster.yard(&["rehearse", &job, "--in-place"]).run_expecting(1);
     rehearsal
         .assert_stderr_has(&["failed: attempt 2 did not continue from snapshot 1", "resume_args"]);
     cluster.yard(&["why", &job]).run_ok().assert_stdout_has(&["did not continue from snapshot 1"]);
@@ -100,7 +164,7 @@ fn a_rehearsal_shows_that_a_job_starts_over_and_a_new_job_continues_from_the_kep
         .assert_stdout_has(&["does not keep from_step 9; it keeps: 2, 1"]);
     let continued = submit(home, &fields(1), script);
     cluster
-        .yard(&["rehearse", &continued])
+        .yard(&["rehearse", &continued, "--in-place"])
         .run_ok()
         .assert_stderr_has(&["passed: attempt 2 continued"]);
     let listing =

@@ -1,252 +1,44 @@
-//! The program `yard checkpoint-files`, which manages the checkpoint directory of a task
-//! (docs/adr/checkpoints.md).
+//! The files of checkpoints on a node (docs/adr/checkpoints.md).
 //!
-//! It has two subcommands, each in the module of the same name:
+//! Managed checkpoints pass through one pipeline. A *trigger* says that a save is complete: the
+//! job's report, its `checkpoint.format`, or quiet files. Everything after that is shared.
 //!
-//! - `resume` runs on each node before the ranks start, and chooses the checkpoint to resume from.
-//! - `watch` runs next to the ranks, and reports new checkpoints. It runs on the first node or,
-//!   with managed checkpoints and a `checkpoint.format`, on every node.
+//! Each module uses only those above it:
 //!
-//! They use these modules:
+//! - `files` says where the job's files are, lists them, and inspects them.
+//! - `trigger` decides when a save is complete, and which files are its own.
+//! - `archive` writes and unpacks archives. `advice` finds mistakes to warn of.
+//! - `state` stores what is known about an assignment's files, and scans them.
+//! - `selection` chooses the files of a part, with `retention` for `checkpoint.keep`.
+//! - `capture` writes a part, and `pruning` repeats the first node's deletions.
+//! - `restore` puts a checkpoint back in place, and `watch` announces saves.
+//! - `program` is `yard checkpoint-archive`, through which the agent does all this.
+//! - `discovery` is `yard checkpoint-files`, which searches `$YARD_CHECKPOINT_DIR`.
 //!
-//! - `restore` finds the checkpoints that a cluster has no record of after a restore from a backup.
-//! - `sharing` checks that all nodes see the same directory, with a marker file for each node.
-//! - `cross_node_reads` recognizes training programs that read files that other nodes wrote.
-//! - `unusable_saves` recognizes a `checkpoint.format` that matches nothing that the program saves.
-//! - `layout` checks the files that make up a checkpoint, and `integrity` checks each file.
-//!
-//! `managed` is a second program, `yard checkpoint-archive`, for the checkpoints that the cluster
-//! copies. `snapshot` has its operations for `checkpoint.path`, and the subcommand `restore`. Both
-//! use `archive_writer`, whose archives may have `borrowed` files.
-//!
-//! **Invariants:** `yard checkpoint-files` runs as the job's user, so neither root nor the shim
-//! touches storage that the job controls, or that may hang. It deletes only its own marker files.
+//! **Invariant.** Both programs run as the job's user, so neither root nor the shim touches files
+//! that the job controls.
 
-mod archive_writer;
-pub mod borrowed;
-mod cross_node_reads;
-mod integrity;
-mod layout;
-pub mod managed;
-mod pickle_prefix;
+mod advice;
+mod archive;
+mod capture;
+pub(crate) mod discovery;
+mod files;
+pub mod program;
+mod pruning;
 mod restore;
-mod resume;
-mod sharing;
-pub mod snapshot;
+mod retention;
+mod selection;
+mod state;
 #[cfg(test)]
 mod tests;
-mod unusable_saves;
+mod trigger;
 mod watch;
 
-pub(crate) use sharing::Storage;
-pub(crate) use watch::{EXIT_NODES_DISAGREE, FINISH_SIGNAL};
-
-use minicbor::{Decode, Encode};
-use serde::{Deserialize, Serialize};
-use std::io::ErrorKind;
-use std::path::Path;
-use std::process::ExitCode;
-use yard_agent_base::cache::read_request;
-use yard_agent_base::helper::record::CheckpointLocation;
-use yard_common::limits::CHECKPOINT_NOTE_PREFIX;
-use yard_common::node_event::{EventKind, NodeEvent};
-use yard_common::spec::policy::CheckpointFormat;
-
-/// The input of the program.
-#[derive(Clone, Debug, Default, Encode, Decode)]
-pub(crate) struct CheckpointFilesInput {
-    /// The job's `checkpoint.dir`.
-    #[n(0)]
-    pub(crate) configured_directory: String,
-    /// `$YARD_CHECKPOINT_DIR`: `configured_directory`, or a directory below it.
-    #[n(1)]
-    pub(crate) directory: String,
-    /// The job's `checkpoint.format`; `None` if the job reports its checkpoints itself.
-    #[n(2)]
-    pub(crate) format: Option<Box<str>>,
-    /// Whether `checkpoint.mode` is `published`, in which each attempt has its own directory. The
-    /// other mode is `simple`.
-    #[n(3)]
-    pub(crate) is_published_mode: bool,
-    /// The task as `JOB_ID.POSITION`, which distinguishes it from all others that may use
-    /// `configured_directory`. Positions count a job's tasks from 0.
-    #[n(4)]
-    pub(crate) task_id: String,
-    #[n(5)]
-    pub(crate) attempt: u32,
-    /// The names of the attempt's nodes.
-    #[n(6)]
-    pub(crate) node_names: Vec<String>,
-    /// The index of this node in `node_names`.
-    #[n(7)]
-    pub(crate) node_index: usize,
-    /// Whether all nodes write a marker file, to check that they share the directory.
-    #[n(8)]
-    pub(crate) should_check_dir_is_shared: bool,
-    /// The task's last checkpoint that the cluster has a record of. For the `watch` subcommand,
-    /// this is instead the checkpoint that `resume` chose.
-    #[n(9)]
-    pub(crate) last_checkpoint: Option<CheckpointLocation>,
-    /// The checkpoint before `last_checkpoint`.
-    #[n(10)]
-    pub(crate) previous_checkpoint: Option<CheckpointLocation>,
-    /// The node that reported the last checkpoint.
-    #[n(11)]
-    pub(crate) reporting_node: Option<Box<str>>,
-    /// Whether the cluster was restored from a backup after `last_checkpoint` was reported, so that
-    /// a newer checkpoint may exist.
-    #[n(12)]
-    #[cbor(default)]
-    pub(crate) is_after_cluster_restore: bool,
-    /// The task as users see it: `$YARD_JOB_ID.$YARD_TASK_INDEX`. The index may differ from the
-    /// position in `task_id`: `array: 5,10` has the indexes 5 and 10, at positions 0 and 1.
-    #[n(13)]
-    #[cbor(default)]
-    pub(crate) display_task_id: String,
-    /// The id of the attempt's allocation.
-    #[n(14)]
-    #[cbor(default)]
-    pub(crate) allocation_id: u64,
-    /// Whether the cluster manages the checkpoints, so that each node sees only its own files.
-    #[n(15)]
-    #[cbor(default)]
-    pub(crate) is_managed: bool,
-    /// For managed checkpoints: when the agent finished putting the checkpoint's files on this
-    /// node.
-    #[n(16)]
-    pub(crate) restored_at: Option<std::time::SystemTime>,
-    /// Whether `last_checkpoint` is one of the job that `checkpoint.from` names.
-    #[n(17)]
-    #[cbor(default)]
-    pub(crate) resumes_from_other_job: bool,
-    /// Whether the command gets `checkpoint.resume_args` or `resume_flag`.
-    #[n(18)]
-    #[cbor(default)]
-    pub(crate) has_resume_arguments: bool,
-}
-
-/// The result of the `resume` subcommand.
-#[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct ResumeChoice {
-    /// The checkpoint to resume from, `$YARD_RESUME_FROM`.
-    #[serde(rename = "from")]
-    pub(crate) resume_from: Option<CheckpointLocation>,
-    /// The checkpoint before that, `$YARD_RESUME_PREVIOUS`.
-    #[serde(rename = "previous")]
-    pub(crate) previous_checkpoint: Option<CheckpointLocation>,
-    /// Whether `resume_from` is a checkpoint of the job that `checkpoint.from` names.
-    #[serde(default)]
-    pub(crate) is_from_other_job: bool,
-    /// Whether that job has succeeded.
-    #[serde(default)]
-    pub(crate) has_other_job_succeeded: bool,
-    /// Why the attempt does not start from the task's newest managed checkpoint.
-    #[serde(default)]
-    pub(crate) fallback_warning: Option<String>,
-    /// Notes for the user.
-    pub(crate) notes: Vec<String>,
-    /// The file system of `checkpoint.dir` on this node, if the nodes must share it.
-    #[serde(default)]
-    pub(crate) storage: Storage,
-    /// Why the attempt cannot resume. The job is at fault, unless the other nodes show that this
-    /// one lacks a mount.
-    #[serde(default)]
-    pub(crate) deferred_failure: Option<String>,
-}
-
-impl CheckpointFilesInput {
-    fn directory(&self) -> &Path {
-        Path::new(&self.directory)
-    }
-
-    fn parse_format(&self) -> Option<CheckpointFormat> {
-        self.format.as_ref()?.parse().ok()
-    }
-
-    fn visibility(&self) -> layout::Visibility {
-        if self.is_managed && self.node_names.len() > 1 {
-            layout::Visibility::FilesOfThisNode
-        } else {
-            layout::Visibility::FilesOfAllNodes
-        }
-    }
-
-    fn node_name(&self) -> &str {
-        self.node_names.get(self.node_index).map_or("", String::as_str)
-    }
-}
-
-/// The warning for an attempt that has not continued its training, with the setting that fixes it.
-fn start_over_warning(has_resume_arguments: bool) -> NodeEvent {
-    let fix = if has_resume_arguments {
-        "Check that the resume arguments reach the script, and make it load the checkpoint"
-    } else {
-        "Set checkpoint.resume_args to the arguments that make the script resume, such as \
-         [--resume, $YARD_RESUME_FROM]"
-    };
-    let text = format!("the job did not continue from its checkpoint, and started over. {fix}");
-    EventKind::StartedOver.warning(text)
-}
-
-/// Whether a checkpoint may exist. Only a local path can be checked; any other URI is assumed to
-/// exist.
-fn checkpoint_may_exist((uri, _): &CheckpointLocation) -> bool {
-    !uri.starts_with('/')
-        || !std::fs::metadata(&**uri).is_err_and(|error| error.kind() == ErrorKind::NotFound)
-}
-
-/// Runs the subcommand `watch`, which reads its `CheckpointFilesInput` from standard input.
-#[must_use]
-pub fn watch_main() -> ExitCode {
-    match read_request() {
-        Ok((input, _)) => watch::run(&input),
-        Err(error) => report_failure(&format!("cannot read the request: {error}").into()),
-    }
-}
-
-/// Runs the subcommand `resume`, which replaces the `CheckpointFilesInput` in its standard input
-/// with its choice.
-#[must_use]
-pub fn resume_main() -> ExitCode {
-    let choose = || -> Result<(), resume::ResumeFailure> {
-        let (input, mut response_writer) =
-            read_request().map_err(|error| format!("cannot read the request: {error}"))?;
-        let choice = resume::choose_and_prepare(&input)?;
-        let line = serde_json::to_string(&choice).expect("strings and numbers serialize to JSON");
-        let write_result = response_writer.write_line(&line);
-        Ok(write_result.map_err(|error| format!("cannot store the result: {error}"))?)
-    };
-    choose().map_or_else(|failure| report_failure(&failure), |()| ExitCode::SUCCESS)
-}
-
-fn report_failure(failure: &resume::ResumeFailure) -> ExitCode {
-    eprintln!("{CHECKPOINT_NOTE_PREFIX}{}", failure.reason);
-    if failure.is_job_fault {
-        yard_agent_base::prepare_error::EXIT_JOB_ERROR.into()
-    } else {
-        ExitCode::FAILURE
-    }
-}
-
-/// Runs the subcommand `restore`. For a job with an image, the process starts as root, and gets the
-/// job's `account`.
-#[must_use]
-pub fn restore_snapshot(shim_dir: &Path, account: Option<String>) -> ExitCode {
-    let restore = || {
-        if let Some(account) = account {
-            snapshot::enter_writable_layer(shim_dir)?;
-            managed::switch_account(&account)?;
-        }
-        snapshot::restore(shim_dir)
-    };
-    let Err(error) = restore() else { return ExitCode::SUCCESS };
-    eprintln!("{CHECKPOINT_NOTE_PREFIX}cannot restore the files: {error}");
-    // Another node may have more free space. Any other error would recur.
-    if [ErrorKind::PermissionDenied, ErrorKind::NotADirectory, ErrorKind::Other]
-        .contains(&error.kind())
-    {
-        yard_agent_base::prepare_error::EXIT_JOB_ERROR.into()
-    } else {
-        ExitCode::FAILURE
-    }
-}
+pub use archive::borrowed;
+pub use archive::unpack::{MANIFEST_SUFFIX, UnpackInput, Unpacked, unpack_order};
+pub use capture::{CaptureInput, CaptureOutcome};
+pub use discovery::{ResumeNotes, restored_at, resume_main, watch_main, write_resume_choice};
+pub(crate) use files::plan::HIDDEN_OUTPUTS_NAME;
+pub use files::plan::{Directories, OUTPUTS_NAME, Plan, Root, name_of};
+pub use trigger::report::Report;
+pub use watch::News;

@@ -1,283 +1,301 @@
-//! Finds a task's newest checkpoints after the cluster was restored from a backup
-//! (docs/adr/backups.md). The restored state lacks the checkpoints that were reported after the
-//! backup. So that they can be found, each report also writes a *checkpoint record*, a small file
-//! next to the checkpoints.
+//! Moves a checkpoint that the agent has unpacked to the paths at which the job saved it, and
+//! starts tracking those paths. This runs in the job's sandbox, as the last step before the ranks.
 
-use super::{CheckpointFilesInput, CheckpointLocation, ResumeChoice, checkpoint_may_exist};
-use std::fs;
+use super::archive::metadata::{EntryMetadata, PartMetadata};
+use super::archive::unpack::unpack_order;
+use super::archive::writer::error_at;
+use super::files::listing::Listing;
+use super::files::plan::{Directories, HIDDEN_OUTPUTS_NAME, OUTPUTS_NAME, Plan, Root};
+use super::files::{layout, names};
+use super::state::{STATE_DIR, Store, Tracking, UNREAD_SECONDS, WITNESS_DIR};
+use super::trigger::late_files;
+use super::trigger::tracker::{Owner, RestoredSave};
+use crate::file_clock::wait_for_tick;
+use rustix::fs::{AtFlags, CWD, Timespec, Timestamps, utimensat};
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::{self, File, Permissions};
+use std::io::{self, ErrorKind};
+use std::os::fd::AsFd;
+use std::os::unix::fs::{MetadataExt, PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
-use yard_agent_base::helper::record::{self, CheckpointRecord};
+use yard_agent_sys::EXTRA_FD;
+use yard_common::limits::SNAPSHOT_METADATA_PREFIX;
 
-/// The checkpoint to resume from, if the checkpoint records or the file names reveal one. While the
-/// last checkpoint in the cluster's state still exists, no older one is chosen.
-pub(super) fn choose_after_restore(input: &CheckpointFilesInput) -> Option<ResumeChoice> {
-    let records_directory =
-        record::records_directory(input.directory(), &input.attempt.to_string());
-    let known_checkpoint = input.last_checkpoint.clone().filter(checkpoint_may_exist);
-    let is_not_older_than_known = |record: &CheckpointRecord| {
-        let (_, recorded_step) = &record.last;
-        known_checkpoint.as_ref().is_none_or(|(_, known_step)| recorded_step >= known_step)
-    };
-    let local_choice = match newest_recorded_checkpoints(input, records_directory)
-        .filter(is_not_older_than_known)
-    {
-        None if known_checkpoint.is_none() => infer_successors(input, records_directory),
-        record => record,
-    };
-    let CheckpointRecord { last, previous } =
-        agree_with_gang(input, records_directory, local_choice?);
-    let (path, step) = &last;
-    let note = format!(
-        "the cluster was restored from a backup; attempt {} resumes from {} (step {})",
-        input.attempt, path, step
-    );
-    Some(ResumeChoice {
-        resume_from: Some(last),
-        previous_checkpoint: previous,
-        notes: vec![note],
-        ..ResumeChoice::default()
-    })
+/// How many of the newest entries get change times in the order of their modification times.
+const ORDERED_ENTRIES_MAX: usize = 32;
+/// How many restored files are watched for a read.
+const WITNESSES_MAX: usize = 256;
+
+/// A restored file, symlink or directory.
+struct Restored {
+    path: PathBuf,
+    owner: Owner,
+    /// `None` if no part has it under this name.
+    metadata: Option<EntryMetadata>,
 }
 
-/// The entries of a directory whose names are a number between a prefix and a suffix, with their
-/// numbers, in ascending order.
-fn numbered_entries(directory: &Path, prefix: &str, suffix: &str) -> Vec<(u64, PathBuf)> {
-    let entries = fs::read_dir(directory).into_iter().flatten().flatten();
-    let mut matches: Vec<(u64, PathBuf)> = entries
-        .filter_map(|entry| {
-            let name = entry.file_name();
-            let number = name.to_str()?.strip_prefix(prefix)?.strip_suffix(suffix)?;
-            Some((number.parse().ok()?, entry.path()))
+pub(super) fn restore(plan: &Plan, shim_dir: &Path, now_ms: u64) -> io::Result<()> {
+    let directory = plan.locate("").filter(|_| plan.is_reported).map(|root| root.on_node);
+    let unpacked = directory.unwrap_or_else(|| Directories::root_on_node(shim_dir));
+    let store = Store::of(shim_dir);
+    fs::create_dir_all(&store.directory)?;
+    let (mut parts, mut restored) = (Vec::new(), BTreeMap::new());
+    if plan.is_resumed {
+        parts = read_parts(plan.position, &unpacked)?;
+        for (position, _) in &parts {
+            fs::remove_file(unpacked.join(format!("{SNAPSHOT_METADATA_PREFIX}{position}")))?;
+        }
+        restored = move_into_place(plan, &unpacked, &parts)?;
+        let _ = fs::remove_dir_all(unpacked.join(HIDDEN_OUTPUTS_NAME));
+        repeat_deletions(plan, &parts, &mut restored);
+        apply_metadata(&restored, &store.directory)?;
+    }
+    let listing = Listing::read(plan)?;
+    let mut state = Tracking::start(plan, &listing, |name, _| match restored.get(name) {
+        Some(file) => Some((file.owner, file.metadata.is_some_and(|file| file.is_binary))),
+        None if plan.is_reported && !plan.is_output(name) => None,
+        None => Some((Owner::Code, false)),
+    });
+    let inherited = listing.files().filter(|(name, _)| {
+        let was_inherited = |file: &Restored| file.metadata.is_some_and(|file| file.is_inherited);
+        let is_result = plan.has_new_outputs && plan.is_output(name);
+        restored.get(*name).is_some_and(|file| is_result || was_inherited(file))
+    });
+    state.inherited_keys = inherited.map(|(name, entry)| late_files::key_of(name, entry)).collect();
+    let tracker = &mut state.tracker;
+    // Each attempt gets the code again, so later snapshots must record these deletions too.
+    tracker.deleted = parts.iter().flat_map(|(_, part)| part.deleted.clone()).collect();
+    tracker.deleted.retain(|name, ns| ns.is_none() && !listing.entries.contains_key(name));
+    if plan.is_reported {
+        return store.write(&state);
+    }
+    if let Some((_, part)) = parts.iter().find(|(position, _)| *position == plan.position) {
+        tracker.history = part.history.clone();
+        tracker.history.forget_startup_files();
+        // The gang must not wait for a node whose files were no save, such as a configuration.
+        // Nor does a job repeat the final files of one that has succeeded.
+        if part.node_count != plan.node_count
+            || part.history.save_count == 0
+            || plan.has_new_outputs
+        {
+            tracker.history.shapes.clear();
+            tracker.history.save.clear();
+        }
+        // The next save has nothing to do with files that only another job's snapshot has.
+        tracker.history.save.retain(|name, _| tracker.files.contains_key(name));
+    }
+    if plan.is_resumed {
+        tracker.restored = Some(RestoredSave { name: plan.own_resume_name.clone() });
+        tracker.newest.finished_at_ms = Some(now_ms).filter(|_| !tracker.history.save.is_empty());
+        let mut slots = tracker.history.save_slots();
+        slots.extend(tracker.history.resume_file(|_| true).map(|(name, _)| names::slot(name)));
+        link_witnesses(plan, &restored, &slots, &store);
+    }
+    store.write(&state)
+}
+
+/// Deletes the files that the job had deleted, although its code or another node's part has them.
+fn repeat_deletions(
+    plan: &Plan,
+    parts: &[(u32, PartMetadata)],
+    restored: &mut BTreeMap<String, Restored>,
+) {
+    for (name, modified_ns) in parts.iter().flat_map(|(_, part)| &part.deleted) {
+        let restored_ns = restored.get(name).and_then(|file| Some(file.metadata?.modified_ns));
+        let Some(root) = plan.locate(name).filter(|_| restored_ns == *modified_ns) else {
+            continue;
+        };
+        let path = writable_path(&root);
+        let _ = fs::remove_file(&path).or_else(|_| fs::remove_dir_all(&path));
+        // An empty directory could be taken for a save.
+        let parents = path.ancestors().skip(1).take(name.matches('/').count());
+        parents.filter(|_| modified_ns.is_some()).for_each(|parent| drop(fs::remove_dir(parent)));
+    }
+    restored.retain(|_, file| file.path.symlink_metadata().is_ok());
+}
+
+/// The metadata of each part with its position, in the order in which the parts were unpacked.
+fn read_parts(own_position: u32, unpacked: &Path) -> io::Result<Vec<(u32, PartMetadata)>> {
+    let mut parts = Vec::new();
+    for entry in fs::read_dir(unpacked)? {
+        let path = entry?.path();
+        let name = layout::file_name(&path);
+        let position = name.strip_prefix(SNAPSHOT_METADATA_PREFIX);
+        if let Some(position) = position.and_then(|text| text.parse::<u32>().ok()) {
+            parts.push((position, minicbor::decode(&fs::read(&path)?).map_err(io::Error::other)?));
+        }
+    }
+    parts.sort_by_key(|(position, _)| unpack_order(*position, own_position));
+    Ok(parts)
+}
+
+fn move_into_place(
+    plan: &Plan,
+    unpacked: &Path,
+    parts: &[(u32, PartMetadata)],
+) -> io::Result<BTreeMap<String, Restored>> {
+    let mut restored = BTreeMap::new();
+    let mut pending = vec![(String::new(), unpacked.to_path_buf())];
+    while let Some((directory_name, directory)) = pending.pop() {
+        for entry in fs::read_dir(&directory)?.collect::<io::Result<Vec<_>>>()? {
+            let name = names::join(&directory_name, &names::to_text(&entry.file_name()));
+            let is_internal = names::last_component(&name).starts_with(SNAPSHOT_METADATA_PREFIX);
+            if name == STATE_DIR
+                || is_internal && !(plan.is_reported && name == HIDDEN_OUTPUTS_NAME)
+            {
+                continue;
+            }
+            let is_directory = entry.file_type()?.is_dir();
+            if is_directory {
+                pending.push((name.clone(), entry.path()));
+            }
+            let part = parts.iter().find_map(|(at, part)| Some((*at, *part.entries.get(&name)?)));
+            // If this gang is smaller than the one that saved, its first node owns the extra parts.
+            let position = part.map(|(position, _)| position).filter(|at| *at < plan.node_count);
+            let is_own = position.unwrap_or(0) == plan.position;
+            let root = plan.locate(&name);
+            let is_output = root.as_ref().is_some_and(|root| root.is_output);
+            let is_other_output = !is_output
+                && [OUTPUTS_NAME, HIDDEN_OUTPUTS_NAME]
+                    .iter()
+                    .any(|it| names::below(&name, it).is_some());
+            // Each node stores its own files of an output. The parents of a root are in no part.
+            if is_output && (!is_own || plan.has_new_outputs)
+                || is_other_output
+                || is_directory && part.is_none()
+            {
+                continue;
+            }
+            let root = root.ok_or_else(|| {
+                io::Error::other(format!("{name} is outside checkpoint.path; add its directory"))
+            })?;
+            let path = writable_path(&root);
+            place(&entry.path(), &path, is_directory).map_err(error_at(&root.in_job))?;
+            // The `last.ckpt` that the restore has made has the shards of all nodes.
+            let owner = if is_own && (part.is_some() || !plan.is_reported) {
+                Owner::ThisNode
+            } else {
+                Owner::OtherNode
+            };
+            let metadata = part.map(|(_, metadata)| metadata);
+            restored.insert(name, Restored { path, owner, metadata });
+        }
+    }
+    Ok(restored)
+}
+
+/// A mounted image must be changed through its mount, and not in its writable layer.
+fn writable_path(root: &Root) -> PathBuf {
+    let image_root = PathBuf::from(format!("/proc/self/fd/{EXTRA_FD}"));
+    root.in_image.as_ref().map_or(root.on_node.clone(), |path| image_root.join(path))
+}
+
+/// Moves a file or a symlink, or creates a directory. Replaces what the job's code has there.
+fn place(source: &Path, destination: &Path, is_directory: bool) -> io::Result<()> {
+    if source == destination {
+        return Ok(());
+    }
+    destination.parent().map_or(Ok(()), fs::create_dir_all)?;
+    match destination.symlink_metadata() {
+        Ok(existing) if existing.is_dir() && is_directory => return Ok(()),
+        Ok(existing) if existing.is_dir() => fs::remove_dir_all(destination)?,
+        Ok(_) => fs::remove_file(destination)?,
+        Err(_) => {}
+    }
+    if is_directory {
+        return fs::create_dir(destination);
+    }
+    match fs::rename(source, destination) {
+        Err(error) if error.kind() == ErrorKind::CrossesDevices => {
+            match fs::read_link(source) {
+                Ok(target) => symlink(target, destination)?,
+                Err(_) => drop(fs::copy(source, destination)?),
+            }
+            fs::remove_file(source)
+        }
+        result => result,
+    }
+}
+
+/// Sets modes and times. Scripts find their newest checkpoint by its modification time, or by its
+/// change time. The latter cannot be set, so the entries are changed from the oldest to the newest.
+fn apply_metadata(restored: &BTreeMap<String, Restored>, clock: &Path) -> io::Result<()> {
+    let clock = File::open(clock)?;
+    let mut entries: Vec<&Restored> = restored.values().collect();
+    entries.sort_by_key(|entry| entry.metadata.map(|metadata| metadata.modified_ns));
+    for (index, Restored { path, metadata, .. }) in entries.iter().enumerate() {
+        if index + ORDERED_ENTRIES_MAX >= entries.len() {
+            wait_for_tick(clock.as_fd());
+        }
+        let current = path.symlink_metadata()?;
+        let modified_ns = metadata.map_or(current.mtime() * 1_000_000_000, |old| old.modified_ns);
+        let mode = metadata.map(|metadata| metadata.mode).filter(|_| !current.is_symlink());
+        let result = mode
+            .map_or(Ok(()), |mode| fs::set_permissions(path, Permissions::from_mode(mode)))
+            .and_then(|()| set_times(path, modified_ns));
+        // A directory of the image may belong to another user.
+        if !current.is_dir() {
+            result.map_err(error_at(path))?;
+        }
+    }
+    Ok(())
+}
+
+/// Also marks the file as unread.
+fn set_times(path: &Path, modified_ns: i64) -> io::Result<()> {
+    let times = Timestamps {
+        last_access: Timespec { tv_sec: UNREAD_SECONDS, tv_nsec: 0 },
+        last_modification: Timespec {
+            tv_sec: modified_ns.div_euclid(1_000_000_000),
+            tv_nsec: modified_ns.rem_euclid(1_000_000_000),
+        },
+    };
+    Ok(utimensat(CWD, path, &times, AtFlags::SYMLINK_NOFOLLOW)?)
+}
+
+/// Links the newest restored state files into [`WITNESS_DIR`], if the file system records reads.
+/// Only the best model and the files in `save_slots`, if that has any, count: a job that starts
+/// over still reads other files, such as a cached vocabulary.
+fn link_witnesses(
+    plan: &Plan,
+    restored: &BTreeMap<String, Restored>,
+    save_slots: &BTreeSet<String>,
+    store: &Store,
+) {
+    let probe = store.directory.join("probe");
+    let records_reads = fs::write(&probe, "x").is_ok()
+        && set_times(&probe, (UNREAD_SECONDS + 1) * 1_000_000_000).is_ok()
+        && fs::read(&probe).is_ok()
+        && probe.metadata().is_ok_and(|metadata| metadata.atime() > UNREAD_SECONDS);
+    let directory = store.directory.join(WITNESS_DIR);
+    if !records_reads || fs::create_dir(&directory).is_err() {
+        return;
+    }
+    let is_binary = |file: &Restored| file.metadata.is_some_and(|metadata| metadata.is_binary);
+    let has_binary = restored.values().any(is_binary);
+    let mut files: Vec<(Option<i64>, PathBuf)> = restored
+        .iter()
+        .filter(|(name, file)| is_binary(file) == has_binary && !names::is_log(name))
+        .filter(|(name, _)| {
+            save_slots.is_empty() || names::is_best(name) || save_slots.contains(&names::slot(name))
+        })
+        .filter_map(|(name, file)| {
+            let root = plan.locate(name).filter(|root| !root.is_output)?;
+            let is_file = root.on_node.symlink_metadata().ok()?.is_file();
+            is_file.then(|| (file.metadata.map(|metadata| metadata.modified_ns), root.on_node))
         })
         .collect();
-    matches.sort_unstable();
-    matches
-}
-
-/// The attempt numbers and directories of a task with `checkpoint.mode: published`, in ascending
-/// order.
-pub(super) fn attempt_directories(task_directory: &Path) -> Vec<(u64, PathBuf)> {
-    numbered_entries(task_directory, "attempt-", "")
-}
-
-/// The newest recorded checkpoints that still exist, from the last attempt that has any.
-fn newest_recorded_checkpoints(
-    input: &CheckpointFilesInput,
-    records_directory: &Path,
-) -> Option<CheckpointRecord> {
-    let records =
-        numbered_entries(records_directory, &record::file_name_prefix(&input.display_task_id), "");
-    records.iter().rev().find_map(|(_, path)| {
-        let CheckpointRecord { last, previous } = CheckpointRecord::read(path)?;
-        let mut existing_checkpoints =
-            std::iter::once(last).chain(previous).filter(checkpoint_may_exist);
-        Some(CheckpointRecord {
-            last: existing_checkpoints.next()?,
-            previous: existing_checkpoints.next(),
-        })
-    })
-}
-
-/// Infers the newest checkpoints from file names, since agents before 0.5.0 write no records.
-///
-/// If the last checkpoint in the cluster's state no longer exists, the job has replaced it. Its
-/// successors have the same name, but with a higher step. If there are several, the newest is
-/// skipped because it may be incomplete. A single successor must be complete, since a job deletes a
-/// checkpoint only after it has completed the next.
-fn infer_successors(
-    input: &CheckpointFilesInput,
-    records_directory: &Path,
-) -> Option<CheckpointRecord> {
-    let (uri, step) = input.last_checkpoint.as_ref()?;
-    let path = Path::new(&**uri);
-    let (prefix, suffix) = path.file_name()?.to_str()?.rsplit_once(&step.to_string())?;
-    // Remove the step's zero padding from the prefix: `step-0` becomes `step-`.
-    let prefix = prefix.trim_end_matches('0');
-    let directories = if input.is_published_mode {
-        // In this mode, the records directory is also the parent of the attempt directories.
-        attempt_directories(records_directory).into_iter().map(|(_, path)| path).collect()
-    } else {
-        vec![path.parent()?.to_path_buf()]
-    };
-    let entries = directories.iter().flat_map(|parent| numbered_entries(parent, prefix, suffix));
-    let mut successors: Vec<(u64, PathBuf)> = entries.filter(|(number, _)| number > step).collect();
-    successors.sort_unstable();
-    if successors.len() > 1 {
-        successors.pop();
-    }
-    let to_location = |(step, path): (u64, PathBuf)| -> CheckpointLocation {
-        (path.to_string_lossy().into(), step)
-    };
-    let mut newest_first = successors.into_iter().rev().map(to_location);
-    Some(CheckpointRecord { last: newest_first.next()?, previous: newest_first.next() })
-}
-
-/// Makes all nodes of a gang resume from the same checkpoint: each tries to write its choice to a
-/// shared file, and all use the choice that was written first. Their own choices may differ,
-/// because ranks from before the restore may still be reporting new checkpoints.
-fn agree_with_gang(
-    input: &CheckpointFilesInput,
-    records_directory: &Path,
-    local_choice: CheckpointRecord,
-) -> CheckpointRecord {
-    if input.node_names.len() < 2 {
-        return local_choice;
-    }
-    let path = records_directory
-        .join(format!(".yard-resume-{}-{}", input.display_task_id, input.allocation_id));
-    let writer_id = format!("{}-{}", input.allocation_id, input.node_index);
-    // Linking fails if the file exists, so the first writer wins. Buckets have no hard links, so on
-    // a bucket each node keeps its own choice.
-    let _ = local_choice.write(&path, &writer_id, |source, target| fs::hard_link(source, target));
-    CheckpointRecord::read(&path).unwrap_or(local_choice)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::super::resume::choose_and_prepare;
-    use super::*;
-    use tempfile::TempDir;
-
-    /// Task 3 of job 7 in published mode, after a restore from a backup whose last checkpoint is
-    /// `attempt-1/step-010`.
-    struct RestoredTask {
-        root: TempDir,
-        input: CheckpointFilesInput,
-    }
-
-    impl RestoredTask {
-        fn new() -> RestoredTask {
-            let mut task = RestoredTask {
-                root: tempfile::tempdir().unwrap(),
-                input: CheckpointFilesInput::default(),
-            };
-            task.input = CheckpointFilesInput {
-                directory: task.attempt_directory(1_002).display().to_string(),
-                is_published_mode: true,
-                display_task_id: "7.3".into(),
-                attempt: 1_002,
-                allocation_id: 9_000,
-                is_after_cluster_restore: true,
-                node_names: vec!["n1".into()],
-                last_checkpoint: Some(task.save_and_report(1, 10)),
-                ..CheckpointFilesInput::default()
-            };
-            task
+    files.sort();
+    // A link changes the change time, so keep the order of `apply_metadata`.
+    let clock = File::open(&directory);
+    for (index, (_, path)) in
+        files.iter().enumerate().skip(files.len().saturating_sub(WITNESSES_MAX))
+    {
+        if let Ok(clock) = &clock
+            && index + ORDERED_ENTRIES_MAX >= files.len()
+        {
+            wait_for_tick(clock.as_fd());
         }
-
-        fn attempt_directory(&self, attempt: u32) -> PathBuf {
-            self.root.path().join(format!("attempt-{attempt}"))
-        }
-
-        /// Writes a checkpoint without reporting it.
-        fn save(&self, attempt: u32, step: u64) -> CheckpointLocation {
-            fs::create_dir_all(self.attempt_directory(attempt)).unwrap();
-            let path = self.attempt_directory(attempt).join(format!("step-{step:03}"));
-            fs::write(&path, "").unwrap();
-            (path.to_string_lossy().into(), step)
-        }
-
-        /// Writes a checkpoint, and records it as a report does.
-        fn save_and_report(&self, attempt: u32, step: u64) -> CheckpointLocation {
-            let get_variable = |name: &str| match name {
-                // The value ends in `ALLOCATION-GROUP`. Here, each attempt has its own allocation
-                // id.
-                "YARD_ASSIGNMENT" => Some(format!("/var/lib/a-b/{}-0", attempt * 5)),
-                "YARD_ATTEMPT" => Some(attempt.to_string()),
-                "YARD_JOB_ID" => Some("7".into()),
-                // The remaining variables are `YARD_TASK_INDEX`, which is 3, and `YARD_NODE_RANK`,
-                // whose value does not matter.
-                _ => Some("3".into()),
-            };
-            let location = self.save(attempt, step);
-            record::record_checkpoint(
-                &self.attempt_directory(attempt),
-                location.clone(),
-                get_variable,
-            )
-            .unwrap();
-            location
-        }
-
-        /// The steps of the checkpoint to resume from, and of the one before it.
-        fn chosen_steps(&self) -> [Option<u64>; 2] {
-            let ResumeChoice { resume_from, previous_checkpoint, .. } =
-                choose_and_prepare(&self.input).unwrap();
-            [resume_from, previous_checkpoint].map(|location| location.map(|(_, step)| step))
-        }
-
-        fn resume_step(&self) -> Option<u64> {
-            let [resume_step, _] = self.chosen_steps();
-            resume_step
-        }
-    }
-
-    #[test]
-    fn the_highest_reported_step_of_the_last_attempt_is_chosen() {
-        let mut task = RestoredTask::new();
-        task.save_and_report(1, 50);
-        task.save_and_report(2, 30);
-        let (newest_path, _) = task.save_and_report(2, 40);
-        task.save_and_report(2, 35);
-        task.save(2, 45);
-        assert_eq!(task.chosen_steps(), [Some(40), Some(30)]);
-        fs::remove_file(&*newest_path).unwrap();
-        assert_eq!(task.chosen_steps(), [Some(30), None]);
-        task.input.display_task_id = "7.4".into();
-        assert_eq!(task.chosen_steps(), [Some(10), None], "the records of another task");
-        task.input.display_task_id = "7.3".into();
-        task.input.is_after_cluster_restore = false;
-        assert_eq!(task.chosen_steps(), [Some(10), None], "without a restore, the cluster decides");
-    }
-
-    #[test]
-    fn a_task_that_started_after_the_backup_resumes() {
-        let mut task = RestoredTask::new();
-        task.input.last_checkpoint = None;
-        assert_eq!(task.chosen_steps(), [Some(10), None]);
-    }
-
-    #[test]
-    fn starting_over_after_a_restore_does_not_blame_the_job() {
-        let mut task = RestoredTask::new();
-        fs::remove_dir_all(task.attempt_directory(1)).unwrap();
-        task.save(1, 20);
-        task.input.last_checkpoint = None;
-        let ResumeChoice { resume_from, notes, .. } = choose_and_prepare(&task.input).unwrap();
-        assert_eq!(resume_from, None);
-        assert!(notes[0].contains("restored from a backup") && notes[0].contains("attempt-1"));
-        task.input.is_after_cluster_restore = false;
-        assert!(
-            choose_and_prepare(&task.input).unwrap().notes[0].contains("reported no checkpoint")
-        );
-    }
-
-    #[test]
-    fn without_records_a_deleted_checkpoint_is_replaced_by_a_complete_successor() {
-        let task = RestoredTask::new();
-        task.save(1, 120);
-        assert_eq!(
-            task.chosen_steps(),
-            [Some(10), None],
-            "nothing shows that step 120 is complete"
-        );
-        fs::remove_file(task.attempt_directory(1).join("step-010")).unwrap();
-        assert_eq!(task.chosen_steps(), [Some(120), None]);
-        task.save(2, 130);
-        task.save(2, 140);
-        assert_eq!(task.chosen_steps(), [Some(130), Some(120)]);
-    }
-
-    #[test]
-    fn the_nodes_of_a_gang_agree_while_old_ranks_still_report() {
-        let mut task = RestoredTask::new();
-        task.input.node_names.push("n2".into());
-        task.save_and_report(1, 20);
-        assert_eq!(task.resume_step(), Some(20));
-        task.save_and_report(1, 30);
-        task.input.node_index = 1;
-        assert_eq!(task.resume_step(), Some(20));
-        task.input.allocation_id += 1;
-        assert_eq!(task.resume_step(), Some(30));
+        let _ = fs::hard_link(path, directory.join(index.to_string()));
     }
 }

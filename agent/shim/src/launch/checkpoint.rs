@@ -4,9 +4,8 @@
 
 use super::Sandbox;
 use super::task::{Process, c_string};
-use crate::checkpoints::managed::{self, Directories};
-use crate::checkpoints::snapshot::save_number;
-use crate::checkpoints::{CheckpointFilesInput, ResumeChoice};
+use crate::checkpoints::discovery::{CheckpointFilesInput, ResumeChoice};
+use crate::checkpoints::{Directories, restored_at};
 use nix::fcntl::{AtFlags, OFlag, open, openat};
 use nix::sys::stat::{Mode, UtimensatFlags, utimensat};
 use nix::sys::statvfs::{FsFlags, statvfs};
@@ -22,7 +21,7 @@ use yard_agent_base::shim_dir::RESUME_CHOICE_FILE;
 use yard_agent_base::subprogram::Subprogram;
 use yard_common::id::{AttemptNumber, TaskIndex};
 use yard_common::node_event::{EventKind, NodeEvent};
-use yard_common::spec::policy::{CheckpointFormat, expand_resume_argument};
+use yard_common::spec::policy::{expand_resume_argument, step_of_save};
 use yard_core::launch::CheckpointSettings;
 
 /// The checkpoint request file, in the assignment's scratch directory.
@@ -251,7 +250,7 @@ impl Sandbox {
             display_task_id: format!("{}.{}", assignment.job, assignment.array_index(task)),
             allocation_id: self.shim_input.id.allocation.0,
             is_managed: checkpoint_settings.managed.is_some(),
-            restored_at: checkpoint_settings.managed.map(|_| managed::restored_at(&self.shim_dir)),
+            restored_at: checkpoint_settings.managed.map(|_| restored_at(&self.shim_dir)),
             resumes_from_other_job: self.resumes_from_other_job,
             has_resume_arguments: self.resume_arguments().is_some(),
         };
@@ -285,13 +284,8 @@ impl Sandbox {
         let checkpoint = self.launch.checkpoint.as_ref()?;
         match &checkpoint.last_checkpoint {
             Some((path, _)) if checkpoint.snapshots.is_some() => {
-                let step = match checkpoint.format.as_ref().and_then(|format| format.parse().ok()) {
-                    Some(CheckpointFormat::Pattern(pattern)) => {
-                        path.rsplit('/').next().and_then(|name| pattern.step_of(name))
-                    }
-                    Some(_) | None => None,
-                };
-                step.or_else(|| save_number(path))
+                let format = checkpoint.format.as_ref().and_then(|format| format.parse().ok());
+                step_of_save(format.as_ref(), path)
             }
             Some((_, step)) => Some(*step),
             None => Some(0),

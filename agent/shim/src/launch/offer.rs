@@ -1,6 +1,6 @@
 //! The information that the nodes of a gang exchange before their first task.
 
-use crate::checkpoints::Storage;
+use crate::checkpoints::discovery::Storage;
 use minicbor::{Decode, Encode};
 use yard_core::launch::MpiKind;
 

@@ -10,7 +10,7 @@ use super::mpi::PmixSetup;
 use super::open_mpi::PmixCompatibleOpenMpi;
 use super::port::ReservedPort;
 use super::shim_input::ShimInput;
-use crate::checkpoints::Storage;
+use crate::checkpoints::discovery::Storage;
 use std::ffi::{CString, OsString};
 use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};

@@ -9,7 +9,7 @@ mod event_writer;
 mod files;
 mod logs;
 
-use crate::checkpoints::FINISH_SIGNAL;
+use crate::checkpoints::discovery::FINISH_SIGNAL;
 use files::{MetricFileFollower, ReadPosition};
 use logs::LogFollower;
 use minicbor::{Decode, Encode};

@@ -4,7 +4,7 @@
 //! `/etc/hosts`, if the job needs them.
 
 use super::{Step, scratch};
-use crate::checkpoints::managed::Directories;
+use crate::checkpoints::Directories;
 use crate::launch::{Sandbox, c_string};
 use nix::errno::Errno;
 use nix::fcntl::{OFlag, open};

@@ -3,17 +3,13 @@
 
 use super::path_outputs::{absolute_job_path, locate_directory};
 use super::{Step, StepProgram};
-use crate::checkpoints::managed::Directories;
-use crate::checkpoints::snapshot::{HIDDEN_OUTPUTS_NAME, OUTPUTS_NAME, Plan, Root, name_of};
+use crate::checkpoints::{Directories, HIDDEN_OUTPUTS_NAME, OUTPUTS_NAME, Plan, Root, name_of};
 use crate::launch::{Process, Sandbox};
 use crate::limits::JOB_DIRECTORY_TIMEOUT_MS;
-use std::fs::{self, Permissions};
-use std::io;
-use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use yard_agent_base::account::encode_account_argument;
 use yard_agent_base::prepare_error::PrepareError;
-use yard_agent_base::shim_dir::{CAPTURE_STATE_DIR, SNAPSHOT_PLAN_FILE};
+use yard_agent_base::shim_dir::SNAPSHOT_PLAN_FILE;
 use yard_agent_base::subprogram::Subprogram;
 use yard_agent_data::outputs::{BaseDirectory, OutputSource, PathInBase, cluster_stored_outputs};
 use yard_common::cause::PrepareStep;
@@ -31,19 +27,16 @@ impl Step for RestoreSnapshot {
     }
 
     fn prepare(&self, sandbox: &mut Sandbox) -> Result<(), PrepareError> {
-        if !is_needed(sandbox) {
+        if sandbox.launch.managed_checkpoints().is_none() {
             return Ok(());
         }
         let plan = match sandbox.launch.snapshots() {
             Some(settings) => build_plan(sandbox, settings)?,
-            None => build_plan_for_outputs(sandbox)?,
+            None => build_reported_plan(sandbox)?,
         };
         let path = sandbox.shim_dir.join(SNAPSHOT_PLAN_FILE);
-        let write = || -> io::Result<()> {
-            fs::write(&path, serde_json::to_vec(&plan)?)?;
-            fs::set_permissions(&path, Permissions::from_mode(0o644))
-        };
-        write().map_err(|source| PrepareError::FileAccess { path: path.clone(), source })?;
+        plan.write(&sandbox.shim_dir)
+            .map_err(|source| PrepareError::FileAccess { path, source })?;
         let checkpoint = sandbox.launch.checkpoint.as_mut();
         let Some(checkpoint) = checkpoint.filter(|it| it.snapshots.is_some()) else {
             return Ok(());
@@ -65,7 +58,7 @@ impl Step for RestoreSnapshot {
     }
 
     fn build_program(&self, sandbox: &Sandbox) -> Result<Option<StepProgram>, PrepareError> {
-        if !is_needed(sandbox) {
+        if sandbox.launch.managed_checkpoints().is_none() {
             return Ok(None);
         }
         let shim_dir = sandbox.shim_dir.clone();
@@ -95,29 +88,25 @@ impl Step for RestoreSnapshot {
     }
 }
 
-fn is_needed(sandbox: &Sandbox) -> bool {
-    let launch = &sandbox.launch;
-    let has_files = is_resumed(sandbox) || cluster_stored_outputs(launch).next().is_some();
-    launch.snapshots().is_some() || has_files && sandbox.shim_dir.join(CAPTURE_STATE_DIR).is_dir()
-}
-
 fn is_resumed(sandbox: &Sandbox) -> bool {
     sandbox.launch.checkpoint.as_ref().is_some_and(|settings| settings.last_checkpoint.is_some())
 }
 
 /// The plan of a job without `checkpoint.path`. A scoring job records its results itself.
-fn build_plan_for_outputs(sandbox: &Sandbox) -> Result<Plan, PrepareError> {
-    let mut roots = Vec::new();
-    let launch = &sandbox.launch;
+fn build_reported_plan(sandbox: &Sandbox) -> Result<Plan, PrepareError> {
+    let (launch, (_, attempt)) = (&sandbox.launch, sandbox.first_task()?);
+    let mut plan = Plan { is_reported: true, ..common_plan(sandbox) };
+    if let Some(settings) = &launch.checkpoint {
+        let below = |root: &Path| Directories::below(root, settings, attempt);
+        let on_node = below(&Directories::root_on_node(&sandbox.shim_dir));
+        plan.roots = on_node.roots(&below(Path::new(&*settings.dir)));
+        plan.keep_count = settings.managed.and_then(|managed| managed.keep_count);
+    }
     for output in cluster_stored_outputs(launch).filter(|_| launch.worker.is_none()) {
         let name = format!("{HIDDEN_OUTPUTS_NAME}/{}", output.id);
-        roots.extend(output_root(sandbox, output).map(|root| Root { name, ..root }));
+        plan.roots.extend(output_root(sandbox, output).map(|root| Root { name, ..root }));
     }
-    let (_, attempt) = sandbox.first_task()?;
-    let root = Directories::root_on_node(&sandbox.shim_dir);
-    let directories = launch.checkpoint.as_ref().map(|it| Directories::below(&root, it, attempt));
-    let restore_directory = directories.map(|directories| directories.restore);
-    Ok(Plan { roots, restore_directory, ..common_plan(sandbox) })
+    Ok(plan)
 }
 
 fn common_plan(sandbox: &Sandbox) -> Plan {
@@ -125,6 +114,7 @@ fn common_plan(sandbox: &Sandbox) -> Plan {
     Plan {
         position: assignment.node_rank,
         node_count: assignment.nodes.len() as u32,
+        format: sandbox.launch.checkpoint.as_ref().and_then(|it| it.format.clone()),
         is_resumed: is_resumed(sandbox),
         has_new_outputs: sandbox.has_other_job_succeeded,
         ..Plan::default()
@@ -163,7 +153,6 @@ fn build_plan(sandbox: &Sandbox, settings: &SnapshotSettings) -> Result<Plan, Pr
     Ok(Plan {
         roots,
         workdir: private_root(sandbox, "."),
-        format: checkpoint.and_then(|checkpoint| checkpoint.format.clone()),
         keep_count: settings.keep_count,
         output_names: cluster_stored_outputs(&sandbox.launch)
             .filter_map(|output| output.workdir_path.as_deref().map(name_of))

@@ -250,7 +250,7 @@ impl TaskTracker {
     fn observe(
         &mut self,
         attempt_logs: &AttemptLogs,
-        metric_steps: Vec<ReportedSteps>,
+        metric_steps: Vec<(ReportKind, ReportedSteps)>,
         shim_dir: &Path,
         now_boot_ms: u64,
     ) -> bool {
@@ -264,9 +264,9 @@ impl TaskTracker {
             let at_ms = time_ms_at_age(now_wall_ms.saturating_sub(chunk.written_wall_ms));
             self.tracker.record_log(chunk.log, &chunk.bytes, chunk.follows_gap, at_ms);
         }
-        for steps in &metric_steps {
+        for (kind, steps) in &metric_steps {
             let at_ms = time_ms_at_age(now_boot_ms.saturating_sub(steps.at_ms));
-            self.tracker.record_steps(ReportKind::Metrics, ReportedSteps { at_ms, ..*steps });
+            self.tracker.record_steps(*kind, ReportedSteps { at_ms, ..*steps });
         }
         let checkpoint =
             read_checkpoint(shim_dir).filter(|report| Some(report.number) > self.checkpoint_number);

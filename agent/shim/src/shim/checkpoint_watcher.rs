@@ -5,7 +5,7 @@
 
 use super::run::Shim;
 use super::task::{RunningTask, start_with_stdio};
-use crate::checkpoints::{EXIT_NODES_DISAGREE, FINISH_SIGNAL};
+use crate::checkpoints::discovery::{EXIT_NODES_DISAGREE, FINISH_SIGNAL};
 use crate::launch::{Process, Sandbox};
 use std::fs::File;
 use std::io;

@@ -1,23 +1,23 @@
 //! Captures this node's part of a checkpoint.
 
-use crate::checkpoints::late_files::CapturedPart;
-use crate::checkpoints::{
-    CaptureDestination, CheckpointDirectory, TryResult, report_part_event, snapshot, to_cause,
-    try_capture,
-};
+use crate::checkpoints::{CheckpointDirectory, report, report_part_event, to_cause};
 use crate::session::SessionState;
 use std::io;
 use std::sync::Arc;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 use tokio::time::{Instant, sleep};
-use yard_core::checkpoints::{CaptureRequest, PartEvent};
+use yard_agent_shim::checkpoints::{CaptureInput, CaptureOutcome};
+use yard_common::limits::CHECKPOINT_URI_BYTES_MAX;
+use yard_core::checkpoints::{Archive, CaptureRequest, CheckpointEvent, PartEvent, PartSave};
 
 /// How often the files are checked for changes.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// How long the ranks of this node may take to finish their files after the report.
+/// How long the ranks of this node may take to finish their files.
 const READY_TIMEOUT: Duration = Duration::from_secs(10 * 60);
-/// How far the times of files may lag behind the clock: the kernel updates them once per tick.
-const FILE_TIME_LAG_MAX: Duration = Duration::from_millis(20);
+
+/// How often an unchanged part of a snapshot is reported again. The cluster stops waiting for the
+/// other nodes' saves only when it receives an event.
+const REPEAT_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Captures a part, and captures it again whenever its files change: a rank on this node may finish
 /// after the rank that reported the checkpoint. This Tokio task is aborted once the cluster has
@@ -58,61 +58,76 @@ async fn capture_repeatedly(
     directory: &CheckpointDirectory,
     request: &CaptureRequest,
 ) -> io::Result<()> {
-    if directory.first_snapshot_name.is_some() {
-        let SessionState { cluster, checkpoints, .. } = session;
-        return snapshot::capture_repeatedly(cluster, checkpoints, directory, request).await;
-    }
+    let SessionState { cluster, checkpoints, .. } = session;
+    let (store, part) = (&checkpoints.store, request.part);
+    let is_snapshot = directory.first_snapshot_name.is_some();
+    let hashes_of = |archive: &Archive| archive.hashes().map(|hash| hash.0).collect::<Vec<_>>();
     let deadline = Instant::now() + READY_TIMEOUT;
-    let store = &session.checkpoints.store;
-    let mut known_fingerprint = None;
-    let mut earlier_hashes = session.checkpoints.shared_archives_before(request.part);
+    let mut last: Option<(Archive, u64, Instant)> = None;
     loop {
-        let have_ranks_exited = session.checkpoints.have_ranks_exited(request.part);
-        let started_at = SystemTime::now();
-        let new_archives = store.create_directory()?;
-        let may_borrow = store.may_borrow(request.part.task);
-        let reusable_hashes = &store.reserve(request.part, earlier_hashes.clone());
-        let destination = CaptureDestination {
-            archives: &new_archives,
-            may_share: true,
-            may_borrow,
-            reusable_hashes,
+        let have_ranks_exited = checkpoints.have_ranks_exited(part);
+        let mut earlier_hashes = checkpoints.shared_archives_before(part);
+        earlier_hashes.extend(last.iter().flat_map(|(archive, ..)| hashes_of(archive)));
+        let input = CaptureInput {
+            known_sequence: last.as_ref().map(|(_, sequence, _)| *sequence),
+            reusable_hashes: store.reserve(part, earlier_hashes),
+            may_borrow: store.may_borrow(part.task),
+            ..directory.capture_input(request)
         };
-        match try_capture(destination, directory, request, known_fingerprint).await? {
-            TryResult::Captured(archive, fingerprint) => {
-                let hashes = archive.hashes().map(|hash| hash.0).collect();
-                if !store.add_captures(request.part, new_archives, hashes).await? {
+        let new_archives = store.create_directory()?;
+        let captured = match (directory.capture(input, &new_archives.handle).await?, &last) {
+            (CaptureOutcome::Captured(archive, part_save), _) => {
+                if !store.add_captures(part, new_archives, hashes_of(&archive)).await? {
                     continue;
                 }
-                let checkpoint = request.report.as_ref().map(|report| (&*report.path, report.step));
-                directory.record_capture(started_at - FILE_TIME_LAG_MAX, checkpoint);
-                if let Some((path, step)) = checkpoint {
-                    directory.record_captured_part(&CapturedPart {
-                        path: path.into(),
-                        step,
-                        started_at: started_at - FILE_TIME_LAG_MAX,
-                        finished_at: SystemTime::now(),
-                        fingerprint,
-                        archive_hash: (archive.entry_count > 0).then_some(archive.hash.0),
-                    });
-                }
-                known_fingerprint = Some(fingerprint);
-                earlier_hashes = archive.hashes().map(|hash| hash.0).collect();
-                report_part_event(&session.cluster, request.part, PartEvent::Captured(archive))
-                    .await;
+                Some((archive, part_save))
             }
-            TryResult::Unchanged => {}
+            (CaptureOutcome::Unchanged(part_save), Some((archive, _, reported_at))) => {
+                let is_due = is_snapshot && reported_at.elapsed() >= REPEAT_INTERVAL;
+                is_due.then(|| (archive.clone(), part_save))
+            }
             // The part is already captured, and its archive stays valid without the files.
-            TryResult::Superseded if known_fingerprint.is_some() => {
+            (CaptureOutcome::Superseded, Some(_)) => {
                 drop(new_archives);
-                std::future::pending::<()>().await;
+                std::future::pending().await
             }
-            TryResult::Superseded => return Ok(()),
-            TryResult::NotReady(cause) if have_ranks_exited || Instant::now() > deadline => {
+            (CaptureOutcome::Superseded, None) => return Ok(()),
+            (CaptureOutcome::NotReady(_), None) if is_snapshot && have_ranks_exited => {
+                return Ok(());
+            }
+            (CaptureOutcome::NotReady(cause), _)
+                if (have_ranks_exited || Instant::now() > deadline)
+                    && !(is_snapshot && last.is_some()) =>
+            {
                 return Err(io::Error::other(cause));
             }
-            TryResult::NotReady(_) => {}
+            (CaptureOutcome::NotReady(_) | CaptureOutcome::Unchanged(_), _) => None,
+        };
+        if let Some((archive, part_save)) = captured {
+            last = Some((archive.clone(), part_save.sequence, Instant::now()));
+            report(cluster, event_of(directory, request, archive, part_save)?).await;
         }
         sleep(POLL_INTERVAL).await;
     }
+}
+
+/// The event that reports a capture. Also records that of a reported checkpoint.
+fn event_of(
+    directory: &CheckpointDirectory,
+    request: &CaptureRequest,
+    archive: Archive,
+    part_save: PartSave,
+) -> io::Result<CheckpointEvent> {
+    if !part_save.is_within_limits() {
+        let message = format!("its path has more than {CHECKPOINT_URI_BYTES_MAX} bytes");
+        return Err(io::Error::other(message));
+    }
+    if directory.first_snapshot_name.is_some() {
+        return Ok(CheckpointEvent::SnapshotCaptured(request.part, archive, part_save));
+    }
+    if let Some(report) = &request.report {
+        let hash = (archive.entry_count > 0).then_some(archive.hash.0);
+        directory.record_captured_part(report.step, hash);
+    }
+    Ok(CheckpointEvent::Part(request.part, PartEvent::Captured(archive)))
 }

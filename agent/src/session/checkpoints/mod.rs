@@ -14,7 +14,8 @@ mod copy;
 mod survivors;
 
 use super::SessionState;
-use crate::checkpoints::{CheckpointDirectory, late_files, snapshot};
+use crate::checkpoints::CheckpointDirectory;
+use crate::checkpoints::watch::Watcher;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -104,20 +105,26 @@ fn update_tasks(
     }
 }
 
-/// Watches the checkpoints of an assignment, once the agent has created its directory.
+/// Watches the checkpoints of an assignment, once there is anything to find.
 async fn watch(session: Arc<SessionState>, id: AssignmentId) {
-    loop {
-        match CheckpointDirectory::of(&session.paths, id, &session.agent_executable) {
-            Ok(directory) if directory.first_snapshot_name.is_none() => {
-                let SessionState { cluster, checkpoints, .. } = &*session;
-                return late_files::watch(cluster, checkpoints, &directory, id).await;
+    let SessionState { cluster, checkpoints, paths, agent_executable, .. } = &*session;
+    let directory = loop {
+        match CheckpointDirectory::of(paths, id, agent_executable) {
+            Ok(directory) => break directory,
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
+            Err(_) => {
+                if let Err(error) = CheckpointDirectory::protect(paths, id, agent_executable) {
+                    tracing::warn!(assignment = %id, %error, "cannot protect a running job");
+                    sleep(CLEANUP_INTERVAL).await;
+                }
             }
-            Ok(directory) if directory.has_started() => {
-                return snapshot::watch(&session.cluster, &directory, id).await;
-            }
-            Ok(_) | Err(_) => sleep(START_POLL_INTERVAL).await,
         }
+        sleep(START_POLL_INTERVAL).await;
+    };
+    while !directory.needs_scans() {
+        sleep(START_POLL_INTERVAL).await;
     }
+    Watcher { cluster, checkpoints, directory: &directory }.run().await;
 }
 
 /// The archives that the node has prefetched as a spare, by the task that they belong to.

@@ -434,6 +434,9 @@ pub struct LogsArgs {
 pub struct RehearseArgs {
     /// Job id, name, `last` or `@N` (Nth most recent); `JOB[INDEX]` for a task of an array
     pub job: String,
+    /// Restart the job itself instead of a copy, which needs no further resources
+    #[arg(long)]
+    pub in_place: bool,
 }
 
 #[derive(Debug, Args)]
@@ -505,7 +508,7 @@ pub struct HoldOrSuspendArgs {
 
 #[derive(Debug, Args)]
 #[command(group = ArgGroup::new("change").required(true).multiple(true)
-    .args(["time_limit", "priority", "max_running"]))]
+    .args(["time_limit", "priority", "max_running", "checkpoint"]))]
 pub struct SetArgs {
     /// Job id, name, `last` or `@N` (Nth most recent)
     #[arg(value_name = "JOB")]
@@ -519,6 +522,9 @@ pub struct SetArgs {
     /// Maximum number of array tasks that run concurrently; 0 removes the limit
     #[arg(long, value_name = "COUNT")]
     pub max_running: Option<u32>,
+    /// Begin to copy the working directory after each save, as with `checkpoint: true`
+    #[arg(long, conflicts_with_all = ["time_limit", "priority", "max_running", "force"])]
+    pub checkpoint: bool,
     /// Exceed the queue's maximums, even if that delays waiting jobs; for cluster operators
     #[arg(long)]
     pub force: bool,

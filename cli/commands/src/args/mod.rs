@@ -159,7 +159,7 @@ pub enum Command {
     Ssh(SshArgs),
     /// Ask running jobs to save a checkpoint
     Checkpoint(JobSelectionArgs),
-    /// Restart a running job from its checkpoint, and check that training continues
+    /// Start a copy of a job from its checkpoint, and check that training continues
     Rehearse(RehearseArgs),
     /// Report metrics or a checkpoint from inside a job
     Report(ReportArgs),
@@ -175,7 +175,7 @@ pub enum Command {
     Resume(JobSelectionArgs),
     /// Checkpoint and stop running jobs, and queue them again
     Requeue(RequeueArgs),
-    /// Change the time limit, priority or concurrency of an unfinished job
+    /// Change the time limit, priority, concurrency or checkpoints of an unfinished job
     Set(SetArgs),
     /// Wait for jobs to finish, and exit with their exit code
     Wait(WaitArgs),

@@ -297,6 +297,7 @@ pub(crate) async fn set(session: &Session, args: &SetArgs) -> Result<u8, Failure
         priority: args.priority,
         time_limit_ms,
         running_max: args.max_running,
+        checkpoint: args.checkpoint,
         ..v1::AdjustRequest::default()
     };
     let response = if args.force {

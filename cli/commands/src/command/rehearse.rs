@@ -1,17 +1,23 @@
-//! `yard rehearse`: restarts a task from the copy of its checkpoint, as after the loss of a node,
-//! and reports whether its training has continued.
+//! `yard rehearse`: starts a copy of a task from that task's checkpoint, as after the loss of a
+//! node, and reports whether its training has continued.
 
 use crate::args::RehearseArgs;
 use crate::failure::{Failure, exit};
 use crate::output::print_message;
 use crate::session::Session;
 use std::time::Duration;
+use tokio::signal::unix::{SignalKind, signal};
+use yard_common::save_name::{counters_of, numbers_in};
 use yard_present::text::sanitize;
 use yard_present::view::checkpoint_status::{newest_safe, step_noun};
 use yard_proto::v1::{self, ResumeCheck, SnapshotEvidence, TaskState};
+use yard_sdk::retry::submit_rehearsal;
 use yard_sdk::select::resolve_one;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+/// How often a copy is found queued before the user gets a note.
+const QUEUED_POLLS_BEFORE_NOTE: u32 = 20;
 
 /// The task that is rehearsed.
 struct Task<'a> {
@@ -28,6 +34,8 @@ enum Verdict {
     StartedOver,
     /// The node cannot tell whether the job has read its snapshot.
     Unknown,
+    /// The attempt has ended before its first save.
+    Ended,
 }
 
 pub(crate) async fn run(session: &Session, args: &RehearseArgs) -> Result<u8, Failure> {
@@ -59,48 +67,94 @@ pub(crate) async fn run(session: &Session, args: &RehearseArgs) -> Result<u8, Fa
             return Ok(exit::FAILED);
         }
     };
-    print_message(&format!("{selected}: restarting from the copy, and waiting for the next save"));
-    let tasks = index.map(|first| v1::TaskRange { first, len: 1 });
-    session
-        .client
-        .requeue(v1::RequeueRequest { job_id: selected.job, tasks, ..Default::default() })
-        .await?;
-    let mut resumed_step = before.resume_step;
-    let verdict = loop {
-        let (current_attempt, status) = task.poll().await?;
-        // The stopped attempt may have saved once more.
-        let earlier = status.checkpoints.iter().filter(|stored| stored.attempt <= attempt);
-        resumed_step =
-            earlier.filter(is_whole).filter_map(|stored| stored.step).max().max(resumed_step);
-        let has_failed = current_attempt > attempt + 1 || has_finished(&status);
-        match verdict(&status, attempt + 1, resumed_step) {
-            None if !has_failed => {}
-            verdict => break verdict,
-        }
+    let name = format!("{} {}", step_noun(before.has_snapshots), before.resume_step.unwrap_or(0));
+    let (subject, logs, verdict) = if args.in_place {
+        print_message(&format!("{selected}: restarting, and waiting for the next save"));
+        let tasks = index.map(|first| v1::TaskRange { first, len: 1 });
+        let request = v1::RequeueRequest { job_id: selected.job, tasks, ..Default::default() };
+        session.client.requeue(request).await?;
+        let attempt = attempt + 1;
+        let logs = format!("{} --attempt {attempt}", selected.job);
+        (format!("attempt {attempt}"), logs, task.judge(attempt, &before).await?)
+    } else {
+        let mut interrupt =
+            signal(SignalKind::interrupt()).map_err(|it| Failure::local(&it, ""))?;
+        task.job_id = submit_rehearsal(session, selected.job, index).await?;
+        let copy = task.job_id;
+        print_message(&format!("{selected}: waiting for the first save of its copy, job {copy}"));
+        let verdict = tokio::select! {
+            verdict = task.judge(/* attempt */ 1, &before) => verdict,
+            _ = interrupt.recv() => Err(Failure::usage("the rehearsal was interrupted", "")),
+        };
+        let cleanup = task.discard(matches!(verdict, Ok(Verdict::Continued))).await;
+        (format!("job {copy}"), format!("{copy} --attempt 1"), cleanup.and(verdict)?)
     };
-    let name = format!("{} {}", step_noun(before.has_snapshots), resumed_step.unwrap_or(0));
-    let (job, attempt) = (selected.job, attempt + 1);
-    let logs = format!("`yard logs {job} --attempt {attempt}`");
     print_message(&match verdict {
-        Some(Verdict::Continued) => {
-            format!("{selected}: passed: attempt {attempt} continued from {name}")
-        }
-        Some(Verdict::StartedOver) => format!(
-            "{selected}: failed: attempt {attempt} did not continue from {name}, but started \
-             over; set checkpoint.resume_args to the arguments that make the script resume"
+        Verdict::Continued => format!("{selected}: passed: {subject} continued from {name}"),
+        Verdict::StartedOver => format!(
+            "{selected}: failed: {subject} did not continue from {name}, but started over; set \
+             checkpoint.resume_args to the arguments that make the script resume"
         ),
-        Some(Verdict::Unknown) => format!(
-            "{selected}: not verified: attempt {attempt} saved again, but its node does not record \
-             whether it read {name}; check {logs}"
+        Verdict::Unknown => format!(
+            "{selected}: not verified: {subject} saved again, but its node does not record \
+             whether it read {name}; check `yard logs {logs}`"
         ),
-        None => {
-            format!("{selected}: failed: attempt {attempt} ended before it saved again; see {logs}")
+        Verdict::Ended => {
+            format!("{selected}: failed: {subject} ended before it saved; see `yard logs {logs}`")
         }
     });
-    Ok(if verdict == Some(Verdict::Continued) { 0 } else { exit::FAILED })
+    Ok(if verdict == Verdict::Continued { 0 } else { exit::FAILED })
 }
 
 impl Task<'_> {
+    /// Waits for the first save of an attempt. `before` has the checkpoints from which it resumes.
+    async fn judge(
+        &mut self,
+        attempt: u32,
+        before: &v1::CheckpointStatus,
+    ) -> Result<Verdict, Failure> {
+        let mut resumed = newest_safe(before).cloned().unwrap_or_default();
+        let mut queued_count = 0;
+        loop {
+            let (current_attempt, status) = self.poll().await?;
+            // An attempt that is stopped may save once more.
+            let mut earlier = status.checkpoints.iter().filter(|stored| stored.attempt < attempt);
+            resumed = earlier
+                .find(|it| is_whole(it) && it.step > resumed.step)
+                .cloned()
+                .unwrap_or(resumed);
+            if let Some(verdict) = verdict(&status, attempt, &resumed) {
+                return Ok(verdict);
+            } else if current_attempt > attempt || has_finished(&status) {
+                return Ok(Verdict::Ended);
+            }
+            queued_count += u32::from(status.task_state() == TaskState::Queued && attempt == 1);
+            if queued_count == QUEUED_POLLS_BEFORE_NOTE {
+                queued_count += 1;
+                print_message(&format!(
+                    "note: the copy is queued; see `yard why {}`. If the job occupies all suitable \
+                     nodes, press Ctrl-C, and add --in-place",
+                    self.job_id
+                ));
+            }
+        }
+    }
+
+    /// Cancels a copy. Also removes it, unless its logs are needed.
+    async fn discard(&mut self, should_remove: bool) -> Result<(), Failure> {
+        let (client, job_id) = (&self.session.client, self.job_id);
+        // The copy may finish at any time, and then cannot be canceled.
+        let cancel = client.cancel(v1::CancelRequest { job_id, ..Default::default() }).await;
+        if !has_finished(&self.poll().await?.1) {
+            cancel?;
+        }
+        while should_remove && !has_finished(&self.poll().await?.1) {}
+        if should_remove {
+            client.remove_job(v1::RemoveJobRequest { job_id, ..Default::default() }).await?;
+        }
+        Ok(())
+    }
+
     /// Returns the task's running attempt, or 0, and its checkpoints after a pause. Prints new
     /// warnings.
     async fn poll(&mut self) -> Result<(u32, v1::CheckpointStatus), Failure> {
@@ -141,17 +195,28 @@ fn is_whole(stored: &&v1::StoredCheckpoint) -> bool {
 fn verdict(
     status: &v1::CheckpointStatus,
     attempt: u32,
-    resumed_step: Option<u64>,
+    resumed: &v1::StoredCheckpoint,
 ) -> Option<Verdict> {
     let saved = status.checkpoints.iter().filter(|stored| stored.attempt == attempt);
     let first = saved.filter(is_whole).rfind(|stored| stored.step.is_some())?;
     Some(match first.resume_check() {
+        // A script may read its checkpoint, and still start over.
+        ResumeCheck::Loaded if has_lower_step(&first.path, &resumed.path) => Verdict::StartedOver,
         ResumeCheck::Loaded => Verdict::Continued,
         ResumeCheck::StartedOver => Verdict::StartedOver,
         ResumeCheck::Unspecified if status.has_snapshots => Verdict::Unknown,
-        ResumeCheck::Unspecified if first.step > resumed_step => Verdict::Continued,
+        ResumeCheck::Unspecified if first.step > resumed.step => Verdict::Continued,
         ResumeCheck::Unspecified => Verdict::StartedOver,
     })
+}
+
+/// Whether two saves are in one directory, and the first has the lower step or epoch in its name.
+fn has_lower_step(path: &str, other_path: &str) -> bool {
+    let [(directory, steps), (other_directory, other_steps)] = [path, other_path].map(|path| {
+        let (directory, name) = path.rsplit_once('/').unwrap_or(("", path));
+        (directory, counters_of(&numbers_in(name, /* is_directory */ true)).collect::<Vec<_>>())
+    });
+    directory == other_directory && !steps.is_empty() && steps < other_steps
 }
 
 #[cfg(test)]
@@ -168,10 +233,17 @@ mod tests {
                 ..Default::default()
             };
             let status = v1::CheckpointStatus { checkpoints: vec![stored], ..Default::default() };
-            verdict(&status, 2, Some(100))
+            verdict(&status, 2, &v1::StoredCheckpoint { step: Some(100), ..Default::default() })
         };
         assert_eq!(verdict_for(1, 100), None);
         assert_eq!(verdict_for(2, 100), Some(Verdict::StartedOver));
         assert_eq!(verdict_for(2, 200), Some(Verdict::Continued));
+    }
+
+    #[test]
+    fn a_lower_step_counts_only_in_the_same_directory() {
+        assert!(has_lower_step("out/step-5.pt", "out/step-40.pt"));
+        assert!(!has_lower_step("out/fold1/epoch-0", "out/fold0/epoch-9"));
+        assert!(!has_lower_step("out/last.pt", "out/step-40.pt"));
     }
 }

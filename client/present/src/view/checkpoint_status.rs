@@ -8,6 +8,9 @@
 use super::output_warnings::LISTED_MAX;
 use crate::text;
 use yard_common::limits::{CHECKPOINT_NOTE_PREFIX, SPOT_NOTICE_MS_MIN};
+use yard_common::spec::policy::{Checkpoint, CheckpointMode, expand_resume_argument, step_of_save};
+use yard_common::spec::run::Command;
+use yard_common::spec::{JobSpec, shell_quote};
 use yard_proto::v1::{self, CheckpointProblem, CheckpointStorage, SnapshotEvidence};
 
 /// The texts of a task's warnings. Each names the step at risk, the step from which the task would
@@ -34,10 +37,11 @@ pub fn warnings(status: &v1::CheckpointStatus, is_array: bool) -> Vec<String> {
 }
 
 /// The section of `yard show`.
-pub(super) fn section(status: &v1::CheckpointStatus, is_array: bool) -> String {
+pub(super) fn section(status: &v1::CheckpointStatus, is_array: bool, spec: &str) -> String {
     let task_suffix =
         if is_array { format!(" of task {}", status.task_index) } else { String::new() };
     let lines = lines(status).into_iter().chain(snapshot_lines(status));
+    let lines = lines.chain(next_command(status, spec).map(|text| format!("next attempt: {text}")));
     let lines: String = lines.map(|line| format!("  {line}\n")).collect();
     format!("\nmanaged checkpoints{task_suffix}\n{lines}")
 }
@@ -60,6 +64,44 @@ pub(super) fn lines(status: &v1::CheckpointStatus) -> Vec<String> {
         lines.push(format!("also in durable storage: {}", older_steps.join(", ")));
     }
     lines
+}
+
+/// The command that an attempt would run now; `None` if it would not resume.
+fn next_command(status: &v1::CheckpointStatus, spec: &str) -> Option<String> {
+    let spec = JobSpec::from_json(spec)
+        .ok()
+        .filter(|_| status.task_state() != v1::TaskState::Succeeded)?;
+    let (checkpoint, number) = spec.checkpoint.as_ref().zip(status.resume_step)?;
+    let name = &status.checkpoints.iter().find(|it| it.step == Some(number))?.path;
+    let (path, step) = if status.has_snapshots {
+        let absolute = format!("/{name}");
+        let is_absolute = checkpoint.path.iter().any(|path| absolute.starts_with(path.as_str()));
+        let step = step_of_save(checkpoint.format.as_ref(), name).unwrap_or(0);
+        (if is_absolute { absolute } else { name.clone() }, step)
+    } else if checkpoint.mode == CheckpointMode::Published {
+        (format!("{}/resume/{name}", Checkpoint::MANAGED_DIR), number)
+    } else {
+        (format!("{}/{name}", Checkpoint::MANAGED_DIR), number)
+    };
+    let flag = checkpoint.resume_flag.iter().flat_map(|flag| match flag.as_str() {
+        flag if flag.ends_with('=') => vec![format!("{flag}{path}")],
+        flag => vec![flag.into(), path.clone()],
+    });
+    let arguments =
+        checkpoint.resume_args.iter().map(|it| expand_resume_argument(it.as_str(), &path, step));
+    let arguments = spec.args.iter().map(|word| word.to_string()).chain(flag).chain(arguments);
+    let command = match spec.command.as_ref() {
+        Some(Command::Exec(words)) => {
+            words.iter().map(|word| shell_quote(word.as_str()).to_string()).collect()
+        }
+        Some(Command::Shell(text)) if !text.as_str().trim().contains('\n') => {
+            vec![text.as_str().trim().into()]
+        }
+        Some(Command::Shell(_)) | None => vec!["COMMAND".into()],
+    };
+    let words: Vec<String> =
+        command.into_iter().chain(arguments.map(|it| shell_quote(&it).to_string())).collect();
+    Some(text::sanitize(&words.join(" ")))
 }
 
 /// A line for each snapshot that is kept, with its number, path, attempt and evidence.
@@ -318,7 +360,7 @@ managed checkpoints of task 7
   copying: step 40, 2GiB, on n1
   also in durable storage: step 20, step 10
 ";
-        assert_eq!(section(&status, /* is_array */ true), expected);
+        assert_eq!(section(&status, /* is_array */ true, ""), expected);
         assert_eq!(lines(&v1::CheckpointStatus::default()), ["safe: none"]);
     }
 

@@ -31,7 +31,7 @@ pub fn details_item(
     let mut sections = sanitized_lines(drain_and_maintenance_notices);
     sections.push_str(&super::progress::describe(&response));
     if let Some(status) = response.managed_checkpoints.as_ref().filter(|_| job.attempt > 0) {
-        sections.push_str(&super::checkpoint_status::section(status, job.is_array));
+        sections.push_str(&super::checkpoint_status::section(status, job.is_array, &response.spec));
     }
     sections.push_str(&timeline::render(&job, &latest_attempts.attempts, has_earlier_attempts));
     if !job.archived

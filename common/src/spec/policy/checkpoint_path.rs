@@ -1,8 +1,9 @@
 //! The rules for `checkpoint.path`, `resume_args`, `keep`, `from_step` and `restore`.
 
-use super::{Checkpoint, CheckpointMode};
+use super::{Checkpoint, CheckpointFormat, CheckpointMode};
 use crate::ErrorCode;
 use crate::limits::CHECKPOINT_PATHS_MAX;
+use crate::save_name::save_number;
 use crate::spec::problem::Issue;
 use crate::spec::tree::Value;
 use crate::spec::walk::{MapView, Walk};
@@ -16,6 +17,17 @@ pub fn expand_resume_argument(argument: &str, path: &str, step: u64) -> String {
         text.replace(&format!("${{{name}}}"), &bare).replace(&bare, value)
     };
     replace(&replace(argument, "YARD_RESUME_STEP", &step.to_string()), "YARD_RESUME_FROM", path)
+}
+
+/// `$YARD_RESUME_STEP` for a snapshot, which has no step: the number in the name of its save, by
+/// the job's pattern if possible.
+#[must_use]
+pub fn step_of_save(format: Option<&CheckpointFormat>, path: &str) -> Option<u64> {
+    let step = match format {
+        Some(CheckpointFormat::Pattern(pattern)) => pattern.step_of(path.rsplit('/').next()?),
+        Some(CheckpointFormat::HuggingFace | CheckpointFormat::Lightning) | None => None,
+    };
+    step.or_else(|| save_number(path))
 }
 
 /// Whether the job file has a value for `path`, valid or not.
@@ -105,6 +117,13 @@ fn path_problem(path: &str) -> Option<&'static str> {
 
 #[cfg(test)]
 mod tests {
+    #[test]
+    fn a_pattern_decides_the_step_of_a_save() {
+        let format = "resnet-50-at-*_G.pth".parse().ok();
+        let step = |format| super::step_of_save(format, "out/resnet-50-at-12_G.pth");
+        assert_eq!((step(format.as_ref()), step(None)), (Some(12), Some(50)));
+    }
+
     use super::*;
 
     #[test]

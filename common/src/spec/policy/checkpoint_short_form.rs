@@ -30,6 +30,20 @@ fn field_of_setting(text: &str) -> Option<&'static str> {
     }
 }
 
+impl Checkpoint {
+    /// The label of a job that `yard rehearse` submits. Such a job does not wait until the job of
+    /// its `checkpoint.from` has finished.
+    pub const REHEARSAL_LABEL: &str = "yard-rehearsal";
+
+    /// The value of `checkpoint: true`.
+    #[must_use]
+    pub fn of_working_directory() -> Checkpoint {
+        let spec =
+            crate::spec::JobSpec::from_json(r#"{"command":"true","code":".","checkpoint":true}"#);
+        spec.ok().and_then(|spec| spec.checkpoint.clone()).expect("the text is a valid job")
+    }
+}
+
 impl SpecValue for Checkpoint {
     fn read(node: &Node, walk: &mut Walk) -> Option<Checkpoint> {
         if let Value::Scalar(text, _) = &node.value
@@ -66,6 +80,12 @@ impl SpecValue for Checkpoint {
 
 #[cfg(test)]
 mod tests {
+    #[test]
+    fn the_working_directory_is_a_path_that_no_stop_waits_for() {
+        let checkpoint = super::Checkpoint::of_working_directory();
+        assert_eq!((checkpoint.has_snapshots(), checkpoint.wait_ms()), (true, 0));
+    }
+
     use crate::spec::{Draft, JobSpec};
 
     fn spec_with(checkpoint: &str) -> Result<JobSpec, String> {

@@ -132,6 +132,7 @@ fn describe_job_command(command: &JobCommand, reply: Option<&Reply>) -> AuditRec
         JobCommand::Cancel { job, reason, .. } => {
             job_record("cancel-tasks", job, &reason_detail(reason))
         }
+        JobCommand::Protect { job, .. } => job_record("set", job, "checkpoint: true"),
         JobCommand::Kill { job, .. } => job_record("kill", job, ""),
         JobCommand::Requeue { job, .. } => job_record("requeue", job, ""),
         JobCommand::Hold { job, reason } => job_record("hold", job, &reason_detail(reason)),

@@ -1,4 +1,5 @@
-//! `yard set`: changes a job's priority, time limit or concurrency limit.
+//! `yard set`: changes a job's priority, time limit or concurrency limit, or turns on its
+//! checkpoints.
 
 use super::allocations_of;
 use super::explain::policies::reservation_stop_warning;
@@ -6,7 +7,11 @@ use crate::api::Api;
 use crate::api::auth::ApiCaller;
 use crate::api::shared::read::View;
 use crate::api::shared::refusal::Refusal;
+use yard_common::id::JobId;
+use yard_common::spec::policy::Checkpoint;
+use yard_common::spec::{JobFields, JobSpec};
 use yard_core::command::{Command, JobAdjustment, JobCommand};
+use yard_core::job::CheckpointPolicy;
 use yard_core::state::Job;
 use yard_proto::v1;
 
@@ -47,7 +52,11 @@ impl Api {
         };
         let force_hint: Option<String> = (!is_forced && needs_force(&view, job, &adjustment))
             .then(|| "an operator of the cluster can exceed it with `yard set --force`".into());
-        let command = Command::Job(JobCommand::Adjust { job: job_id, adjustment });
+        let command = Command::Job(if request.checkpoint {
+            protect_command((job_id, job), &adjustment)?
+        } else {
+            JobCommand::Adjust { job: job_id, adjustment }
+        });
         let result = self.write_as_user(caller, &request.request_id, command).await;
         let outcome = result.map_err(|refusal| {
             if refusal.is_invalid() { refusal.with_notes(force_hint.as_slice()) } else { refusal }
@@ -66,6 +75,26 @@ impl Api {
         }
         Ok(response)
     }
+}
+
+/// The command that gives a job `checkpoint: true`.
+fn protect_command(
+    (id, job): (JobId, &Job),
+    others: &JobAdjustment,
+) -> Result<JobCommand, Refusal> {
+    if *others != JobAdjustment::default() {
+        return Err(Refusal::invalid("checkpoint", "change the other settings separately"));
+    }
+    let checkpoint = Checkpoint::of_working_directory();
+    let policy = CheckpointPolicy {
+        wait_ms: checkpoint.wait_ms(),
+        total_wait_ms_max: checkpoint.max_grace.ms(),
+    };
+    let to_refusal = |problems| Refusal::from(&problems);
+    let mut fields = JobFields::clone(&*JobSpec::from_json(&job.spec).map_err(to_refusal)?);
+    fields.checkpoint = Some(checkpoint);
+    let spec = JobSpec::from_fields(&fields).map_err(to_refusal)?.to_json().into();
+    Ok(JobCommand::Protect { job: id, revision: job.revision, spec, policy })
 }
 
 /// Whether an adjustment exceeds a maximum of the job's queue.

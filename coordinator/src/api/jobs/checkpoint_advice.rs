@@ -117,7 +117,7 @@ pub(super) fn warning(field: &str, message: String, fix: &str) -> Warning {
 }
 
 /// The job's command, the commands of its roles, and its `args`, joined with spaces.
-pub(super) fn command_text(spec: &JobSpec) -> String {
+pub(crate) fn command_text(spec: &JobSpec) -> String {
     let commands = spec.command.iter().chain(spec.roles.iter().map(|role| &role.command));
     let words = commands.flat_map(|command| match command {
         Command::Shell(line) => vec![line.as_str()],

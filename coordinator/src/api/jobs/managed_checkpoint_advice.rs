@@ -1,17 +1,22 @@
 //! Advice about managed checkpoints: the checks at submission, and the warnings of `yard why`.
 
-use yard_common::id::JobId;
+use yard_common::id::{JobId, TaskId};
 use yard_common::limits::CHECKPOINT_NOTE_PREFIX;
 use yard_common::spec::JobSpec;
 use yard_common::spec::policy::Checkpoint;
 use yard_common::spec::run::Launch;
-use yard_core::checkpoints::DurableStorage;
+use yard_core::checkpoints::{Archive, DurableStorage};
 use yard_core::state::{Job, State};
 use yard_present::view::{checkpoint_status, remark};
 use yard_proto::v1;
 
 /// The role of TensorFlow's parameter servers.
 const PARAMETER_SERVER_ROLE: &str = "ps";
+
+/// A checkpoint that is larger by less than this has probably only a longer log.
+const GROWTH_BYTES_MIN: u64 = 1 << 20;
+
+const DAY_MS: u64 = 24 * 60 * 60 * 1_000;
 
 /// Warns if a multi-node job has managed checkpoints, but probably needs a shared directory. Some
 /// launchers are typically used with a checkpoint library that reads the files of other nodes while
@@ -118,6 +123,46 @@ pub(super) fn quota_warning(
     })
 }
 
+/// Says when a running task's checkpoints will exceed its nodes' disks or `quota_bytes`, if they
+/// keep growing as they have. That is a warning if it takes less than a day.
+pub(super) fn growth_remark(state: &State, task: TaskId, quota_bytes: u64) -> Option<v1::Remark> {
+    let record = state.checkpoints.tasks.get(&task)?;
+    let attempt = record.attempt.as_ref()?;
+    let saves =
+        record.checkpoints.iter().filter(|it| it.is_resumable() && it.attempt == attempt.number);
+    let sizes = saves.filter_map(|checkpoint| {
+        let archives = checkpoint.parts.iter().filter_map(|part| part.archive.as_ref());
+        Some((checkpoint.report.as_ref()?.wall_ms, archives.map(Archive::total_bytes).sum()))
+    });
+    let nodes = attempt.nodes.iter().filter_map(|node| state.nodes.get(*node));
+    let disk_sizes = nodes.map(|node| node.inventory.amounts.disk_bytes).filter(|bytes| *bytes > 0);
+    let space_bytes = disk_sizes.fold(quota_bytes, u64::min);
+    let (bytes_per_hour, full_in_ms) = forecast(&sizes.collect::<Vec<_>>(), space_bytes)?;
+    let horizon_ms = state.jobs.get(task.job)?.compiled.time_limit_ms.unwrap_or(30 * DAY_MS);
+    let [growth, space] = [bytes_per_hour, space_bytes].map(yard_present::text::bytes);
+    let text = format!(
+        "{CHECKPOINT_NOTE_PREFIX}the checkpoints grow by {growth} per hour, and would exceed the \
+         {space} that they may use in about {}. If the script needs only its newest saves, let it \
+         delete the others, or set checkpoint.keep",
+        yard_present::text::duration(full_in_ms.div_ceil(60_000) * 60_000)
+    );
+    let to_remark = if full_in_ms < DAY_MS { remark::warning } else { remark::note };
+    (full_in_ms < horizon_ms).then(|| to_remark(text))
+}
+
+/// The growth per hour of checkpoints with these times and sizes, newest first, and the time until
+/// they fill the space. `None` unless each is considerably larger than the one before.
+fn forecast(sizes: &[(u64, u64)], space_bytes: u64) -> Option<(u64, u64)> {
+    let [(newest_ms, newest_bytes), .., (oldest_ms, oldest_bytes)] = *sizes else { return None };
+    if sizes.windows(2).any(|pair| pair[0].1 < pair[1].1 + GROWTH_BYTES_MIN) {
+        return None;
+    }
+    let bytes_per_ms =
+        (newest_bytes - oldest_bytes) as f64 / newest_ms.saturating_sub(oldest_ms).max(1) as f64;
+    let full_in_ms = space_bytes.saturating_sub(newest_bytes) as f64 / bytes_per_ms;
+    Some(((bytes_per_ms * 3_600_000.0) as u64, full_in_ms as u64))
+}
+
 /// Whether a line of stderr is an error about the managed directory itself. The job owns that
 /// directory, so only its removal or renaming can be refused.
 fn is_failed_removal_of_directory(line: &str) -> bool {
@@ -141,6 +186,16 @@ mod tests {
     fn parse(checkpoint: &str, fields: &str) -> JobSpec {
         JobSpec::from_yaml(&format!("{checkpoint}\n{fields}"))
             .unwrap_or_else(|problems| panic!("{problems}"))
+    }
+
+    #[test]
+    fn checkpoints_that_keep_growing_get_a_forecast() {
+        const GIB: u64 = 1 << 30;
+        let growing = [(7_200_000, 3 * GIB), (3_600_000, 2 * GIB), (0, GIB)];
+        let (bytes_per_hour, full_in_ms) = forecast(&growing, 13 * GIB).unwrap();
+        assert_eq!((bytes_per_hour.div_ceil(1 << 20), full_in_ms.div_ceil(60_000)), (1_024, 600));
+        assert_eq!(forecast(&[(9_000_000, 3 * GIB), growing[0], growing[1]], 13 * GIB), None);
+        assert_eq!(forecast(&growing[..1], 13 * GIB), None);
     }
 
     #[test]

@@ -1,11 +1,12 @@
-//! A soak test: gangs, arrays, a scoring job and a pipeline run under power cuts, erased disks,
-//! partitions and full disks. A seed determines the faults, but not their timing.
+//! A soak test: gangs, arrays, a scoring job, a training and a pipeline run under power cuts,
+//! erased disks, partitions and full disks. A seed determines the faults, but not their timing.
 //! `YARD_SEEDS=first..end` selects the seeds. One host sends at 1 Mbit/s, some outputs are large,
 //! and with an odd seed the cluster has a bucket. One coordinator is erased before the final check.
 //!
 //! The oracle does not ask the cluster. Each file and log is a function of its job's name, its task
-//! and its rank, so the test computes what must be served. There is one fault at a time, which the
-//! two copies of an output must survive.
+//! and its rank, so the test computes what must be served. A training must leave the files that it
+//! leaves on one machine. There is one fault at a time, which the two copies of a file must
+//! survive.
 
 use super::hosts::{MultiHostCluster, USER_MACHINE};
 use crate::seeded_rng::SeededRng;
@@ -46,6 +47,23 @@ for line in sys.stdin:
     time.sleep(0.1)
     results = [3 * item for item in batch['items']]
     print(json.dumps(dict(id=batch['id'], results=results)), flush=True)";
+
+/// Keeps each save and a database that stays open, and finally averages the saves. Its argument is
+/// the time of an epoch.
+const TRAINER: &str = "import glob, os, sqlite3, struct, sys, time
+os.makedirs('out', exist_ok=True)
+database = sqlite3.connect('scores.db')
+database.execute('create table if not exists scores (epoch primary key, score)')
+for epoch in range(len(glob.glob('out/epoch_*.raw')), 5):
+    time.sleep(float(sys.argv[1]))
+    with database:
+        database.execute('replace into scores values (?, ?)', (epoch, epoch ** 3))
+    with open('out/new.tmp', 'wb') as file:
+        file.write(struct.pack('q', epoch ** 2))
+    os.rename('out/new.tmp', f'out/epoch_{epoch}.raw')
+saves = [struct.unpack('q', open(name, 'rb').read())[0] for name in glob.glob('out/epoch_*.raw')]
+with open('out/result', 'w') as file:
+    print(sum(saves) / len(saves), list(database.execute('select * from scores')), file=file)";
 
 #[derive(Clone, Copy, Debug)]
 enum Fault {
@@ -140,6 +158,30 @@ fn check_large_job(hosts: &MultiHostCluster, id: &str, round: usize) {
     let directory = download(hosts, &format!("{id}:out"));
     let script = format!("(seq -s '' 0 {round}; {LARGE_OUTPUT}) | cmp - out/w");
     let status = Command::new("sh").args(["-c", &script]).current_dir(&directory).status();
+    assert!(status.expect("the shell starts").success(), "job {id}");
+}
+
+/// Returns when the training has a safe checkpoint.
+fn start_training(hosts: &MultiHostCluster) -> String {
+    fs::write(hosts.home.work_dir().join("train.py"), TRAINER).expect("a file can be written");
+    let fields = "checkpoint: true\noutputs: {out: {path: out}}\nretry: {user: 3, backoff: 3s..3s}";
+    let id = submit(hosts, &format!("{COMMON_FIELDS}{fields}\ncommand: python3 -S train.py 3"));
+    await_true("the training has saved", || {
+        let job = hosts.yard(&["show", &id, "-o", "json"]).run_ok().json();
+        job["managed_checkpoints"]["safe_step"].is_u64()
+    });
+    id
+}
+
+fn check_training(hosts: &MultiHostCluster, id: &str) {
+    let (served, local) = (
+        download(hosts, &format!("{id}:out")),
+        tempfile::tempdir().expect("a directory can be created"),
+    );
+    let script = r#"python3 -S -c "$0" 0 && diff -r out "$1/out""#;
+    let mut command = Command::new("sh");
+    let status =
+        command.args(["-c", script, TRAINER]).arg(served.path()).current_dir(&local).status();
     assert!(status.expect("the shell starts").success(), "job {id}");
 }
 
@@ -245,6 +287,7 @@ fn soak(seed: u64) {
     {
         // A power cut removes the limit.
         hosts.network.limit_bandwidth(hosts.host_machine(SLOW_HOST), 1);
+        let training = start_training(&hosts);
         large_jobs.extend((round % 3 == 0).then(|| (submit_large_job(&hosts, round), round)));
         scoring_jobs.push(submit_scoring_job(&hosts));
         let new_jobs = submit_round(&hosts, round, fault);
@@ -253,11 +296,13 @@ fn soak(seed: u64) {
         eprintln!("round {round}: {fault:?}, n{host}");
         inject(&mut hosts, fault, host);
         let other_ids = scoring_jobs.last().into_iter().chain(large_jobs.last().map(|it| &it.0));
-        for id in new_jobs.iter().map(|job| &job.id).chain(other_ids) {
+        for id in new_jobs.iter().map(|job| &job.id).chain(other_ids).chain([&training]) {
             let result = hosts.yard(&["wait", id]).run();
             assert_eq!(result.exit_code, 0, "{}", hosts.yard(&["why", id]).run());
         }
         jobs.extend(new_jobs);
+        check_training(&hosts, &training);
+        let _ = hosts.yard(&["rm", "--yes", &training]).run();
     }
     assert!(bucket.as_ref().is_none_or(|bucket| !bucket.chunk_paths().is_empty()));
     let erased = rng.choose(&hosts.coordinator_ids().collect::<Vec<_>>()).expect("there are three");

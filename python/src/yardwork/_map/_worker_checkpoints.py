@@ -35,7 +35,7 @@ class ResultCheckpoints:
         for name in self._environment:
             if name.startswith(("YARD_CHECKPOINT_", "YARD_RESUME_")):
                 del os.environ[name]
-        self._copies: list[Path] = []
+        self._copies = [Path(resume_from)] if resume_from else []
         self._saved_bytes = len(self.restored)
         self._start = time.monotonic()
         self._schedule()

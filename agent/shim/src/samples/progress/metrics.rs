@@ -9,7 +9,7 @@ use yard_metrics::SYSTEM_PREFIX;
 use yard_metrics::limits::SERIES_MAX;
 use yard_metrics::recording::{Recording, SeriesKey};
 use yard_metrics::series::Point;
-use yard_watchdog::rhythm::ReportedSteps;
+use yard_watchdog::rhythm::{ReportKind, ReportedSteps};
 
 /// A task's entry is dropped after this long without new metrics or an observation, since the task
 /// has then finished.
@@ -29,8 +29,10 @@ pub(super) struct MetricSteps {
 struct SourceSteps {
     last_points: BTreeMap<SeriesKey, Point>,
     /// The steps that have not been taken yet.
-    pending: Vec<ReportedSteps>,
+    pending: Vec<(ReportKind, ReportedSteps)>,
     used_at_ms: u64,
+    /// Whether the job has numbered the steps of a metric. Those without steps are then ignored.
+    has_numbered_steps: bool,
 }
 
 impl MetricSteps {
@@ -51,11 +53,20 @@ impl MetricSteps {
         if source.pending.len() >= PENDING_STEP_REPORTS_MAX {
             source.pending.pop();
         }
-        source.pending.push(steps);
+        let kind = if source.has_numbered_steps {
+            ReportKind::Metrics
+        } else {
+            ReportKind::UnnumberedMetrics
+        };
+        source.pending.push((kind, steps));
     }
 
     /// Removes and returns the steps that have arrived since the last call.
-    pub(super) fn take(&mut self, key: MetricSource, now_ms: u64) -> Vec<ReportedSteps> {
+    pub(super) fn take(
+        &mut self,
+        key: MetricSource,
+        now_ms: u64,
+    ) -> Vec<(ReportKind, ReportedSteps)> {
         let Some(source) = self.by_source.get_mut(&key) else { return Vec::new() };
         source.used_at_ms = now_ms;
         std::mem::take(&mut source.pending)
@@ -71,10 +82,19 @@ impl SourceSteps {
     /// The new steps in a recording; `None` if no series has reached another step.
     fn new_steps(&mut self, recording: Recording, at_ms: u64) -> Option<ReportedSteps> {
         let mut count = 0;
+        let unnumbered_names = recording.unnumbered_names.unwrap_or_default();
+        let is_numbered = |key: &SeriesKey| {
+            !key.name.starts_with(SYSTEM_PREFIX) && !unnumbered_names.contains(&key.name)
+        };
+        if !self.has_numbered_steps && recording.series.keys().any(is_numbered) {
+            self.has_numbered_steps = true;
+            self.last_points.clear();
+        }
         for (key, series) in recording.series {
             let mut last_point = self.last_points.get(&key).copied();
             let is_beyond_limit = last_point.is_none() && self.last_points.len() >= SERIES_MAX;
-            if key.name.starts_with(SYSTEM_PREFIX) || is_beyond_limit {
+            let is_ignored = self.has_numbered_steps && !is_numbered(&key);
+            if key.name.starts_with(SYSTEM_PREFIX) || is_beyond_limit || is_ignored {
                 continue;
             }
             let mut new_step_count = 0;

@@ -90,16 +90,16 @@ fn only_new_steps_of_the_jobs_own_metrics_are_progress() {
         let points = indexes_and_steps.iter().map(to_point).collect();
         let key = SeriesKey { name: name.into(), rank: 0 };
         let series = [(key, Series { points, is_downsampled: false })].into();
-        metric_steps.record(
-            &file,
-            &Recording { series, ..Recording::default() }.to_bytes(),
-            now_ms,
-        );
+        let unnumbered_names = Some(["temperature".to_string()].into());
+        let recording = Recording { series, unnumbered_names, ..Recording::default() };
+        metric_steps.record(&file, &recording.to_bytes(), now_ms);
         metric_steps.take(source, now_ms)
     };
     let points = [(0, 10), (1, 20), (2, 30)];
     let expected = ReportedSteps { step: 30, count: 3, at_ms: now_ms };
-    assert_eq!(new_steps("loss", &points), [expected]);
+    assert_eq!(new_steps("temperature", &points), [(ReportKind::UnnumberedMetrics, expected)]);
+    assert_eq!(new_steps("loss", &points), [(ReportKind::Metrics, expected)]);
+    assert_eq!(new_steps("temperature", &[(3, 31)]), [], "the job numbers its training steps");
     assert_eq!(new_steps("loss", &points), [], "the upload is retried");
     assert_eq!(new_steps("loss", &[(3, 30)]), [], "the step is repeated");
     assert_eq!(new_steps("system/cpu", &points), []);

@@ -252,7 +252,8 @@ impl Api {
         if let Some(status) = &explanation.managed_checkpoints {
             let quota = self.checkpoint_quota(state);
             let warning = managed_checkpoint_advice::quota_warning(status, quota);
-            checkpoint_warnings.extend(warning.map(remark::warning));
+            let growth = || managed_checkpoint_advice::growth_remark(state, task_id, quota.1);
+            checkpoint_warnings.extend(warning.map(remark::warning).or_else(growth));
         }
         let output_warnings = self.earlier_output_warnings(view, (id, job), (task, status)).await;
         remarks.extend(output_warnings.into_iter().map(remark::warning));

@@ -5,6 +5,7 @@
 //! and rejects an input that could never be provided. The jobs that `checkpoint.from` and
 //! `batch.from` name are bound in the same way. An input of named data is bound to a version.
 
+use super::trial_arguments;
 use crate::api::Api;
 use crate::api::auth::ApiCaller;
 use crate::api::jobs::files::checkpoint::{checkpoint_name_in, describe_task};
@@ -17,7 +18,7 @@ use yard_common::ErrorCode;
 use yard_common::id::{JobId, TaskId, WorkspaceId};
 use yard_common::spec::batch::Batch;
 use yard_common::spec::named_data::DataRef;
-use yard_common::spec::policy::After;
+use yard_common::spec::policy::{After, Checkpoint};
 use yard_common::spec::producer::{Producer, ProducerJob, split_output_and_path};
 use yard_common::spec::storage::Input;
 use yard_common::spec::text::AnyPath;
@@ -99,7 +100,13 @@ impl Api {
         {
             let is_array = spec.array.is_some() || spec.sweep.is_some();
             let binder = binder("checkpoint.from".into());
-            binder.bind_checkpoint_source(source, is_array, &mut fields.after)?;
+            let is_rehearsal =
+                spec.labels.keys().any(|it| it.as_str() == Checkpoint::REHEARSAL_LABEL);
+            let dependencies =
+                if is_rehearsal { &mut fields.after.clone() } else { &mut fields.after };
+            let job = binder.bind_checkpoint_source(source, is_array, dependencies)?;
+            let arguments = trial_arguments::missing_arguments(spec, source, job);
+            fields.args.extend(arguments.map_err(|problem| binder.invalid_input_error(&problem))?);
         }
         if let Some(batch) = batch {
             binder("batch.from".into()).bind_earlier_batch_jobs(batch, &mut fields.after)?;
@@ -226,13 +233,14 @@ impl InputBinder<'_> {
     }
 
     /// Replaces the job reference in `checkpoint.from` with an id, and adds that job to the
-    /// dependencies. `is_array` says whether the submitted job is an array or a sweep.
+    /// dependencies. `is_array` says whether the submitted job is an array or a sweep. Returns that
+    /// job.
     fn bind_checkpoint_source(
         &self,
         source: &mut Producer,
         is_array: bool,
         dependencies: &mut After,
-    ) -> Result<(), Refusal> {
+    ) -> Result<&Job, Refusal> {
         let (id, job) = self.find_producer(source)?;
         self.check_access_and_task(id, job, source)?;
         if !job.compiled.has_managed_checkpoints() {
@@ -258,7 +266,7 @@ impl InputBinder<'_> {
             dependencies.any.push(id);
         }
         source.job = ProducerJob::Id(id);
-        Ok(())
+        Ok(job)
     }
 
     /// Adds the jobs of `batch.from` to the dependencies, so that their stored batches are kept.

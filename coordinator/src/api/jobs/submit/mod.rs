@@ -12,6 +12,7 @@ mod retried_array;
 mod secret_binding;
 mod spec_checks;
 mod test_jobs;
+mod trial_arguments;
 mod unknown_names;
 mod unsatisfiable;
 pub(super) mod vm_paths;

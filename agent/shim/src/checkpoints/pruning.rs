@@ -1,0 +1,84 @@
+//! Scripts delete old saves only on rank 0, which cannot reach the disks of other nodes. So those
+//! nodes delete their shards here, as the script would have on shared storage.
+
+use super::files::layout::{self, Candidate};
+use super::files::names;
+use super::files::plan::Plan;
+use super::state::Store;
+use std::{fs, io};
+use yard_common::spec::policy::CheckpointFormat;
+use yard_core::checkpoints::KEPT_STEPS_MAX;
+
+/// For a pattern, the steps of the checkpoint at `step` and of the newest earlier ones, highest
+/// first. Empty if this node has no entry that matches for that checkpoint.
+pub(super) fn kept_steps(plan: &Plan, step: u64) -> Vec<u64> {
+    let steps = pattern_matches(plan).into_iter().filter_map(|candidate| candidate.step);
+    let steps: Vec<u64> = steps.filter(|other| *other <= step).take(KEPT_STEPS_MAX).collect();
+    if steps.first() == Some(&step) { steps } else { Vec::new() }
+}
+
+/// Deletes the checkpoints before `current_step` that are not among the first node's `kept_steps`.
+pub(super) fn delete_pruned(plan: &Plan, current_step: u64, kept_steps: &[u64]) {
+    let Some((&newest, &oldest)) = kept_steps.first().zip(kept_steps.last()) else { return };
+    let first_known_step = if kept_steps.len() < KEPT_STEPS_MAX { 0 } else { oldest };
+    let known_steps = first_known_step..newest.min(current_step);
+    for Candidate { step, path, .. } in pattern_matches(plan) {
+        if step.is_some_and(|step| known_steps.contains(&step) && !kept_steps.contains(&step)) {
+            let _ = fs::remove_dir_all(&path).or_else(|_| fs::remove_file(&path));
+        }
+    }
+}
+
+/// Deletes the checkpoints of Hugging Face's Trainer and of Lightning before `step`, if this node
+/// has only shards of them.
+pub(super) fn delete_orphaned_shards(plan: &Plan, step: u64) {
+    let Some(format) = plan.parse_format() else { return };
+    for candidate in layout::list_candidates(&format, &plan.roots[0].on_node).unwrap_or_default() {
+        let candidate_step = candidate.step.or_else(|| layout::step_in_name(&candidate.path));
+        if candidate_step.is_some_and(|other_step| other_step < step)
+            && layout::has_only_shards(&format, &candidate.path)
+        {
+            let _ = fs::remove_dir_all(&candidate.path);
+        }
+    }
+}
+
+/// Deletes the directories of a `checkpoint.path` that the first node has deleted. The newest save
+/// always stays.
+pub(super) fn delete_obsolete_saves(
+    plan: &Plan,
+    store: &Store,
+    directories: &[Box<str>],
+) -> io::Result<()> {
+    if directories.is_empty() {
+        return Ok(());
+    }
+    store.update(|state| {
+        let tracker = &mut state.tracker;
+        for directory in directories.iter().filter(|_| state.final_listing.is_none()) {
+            let is_below = |name: &String| names::below(name, directory).is_some();
+            let mut new_names = tracker
+                .history
+                .save
+                .keys()
+                .chain(tracker.burst.iter().flat_map(|burst| &burst.files));
+            // Only listed files prove that the name is in a preserved path.
+            if !new_names.any(is_below)
+                && tracker.files.keys().any(is_below)
+                && let Some(root) = plan.locate(directory)
+                && fs::remove_dir_all(root.on_node).is_ok()
+            {
+                tracker.files.retain(|name, _| !is_below(name));
+            }
+        }
+        Ok(())
+    })
+}
+
+/// The entries that match the job's pattern, newest first; empty for other formats.
+fn pattern_matches(plan: &Plan) -> Vec<Candidate> {
+    let format =
+        plan.parse_format().filter(|format| matches!(format, CheckpointFormat::Pattern(_)));
+    let list = |format| layout::list_candidates(&format, &plan.roots[0].on_node).ok();
+    format.and_then(list).unwrap_or_default()
+}
