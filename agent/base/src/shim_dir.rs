@@ -42,6 +42,10 @@ pub const LOCK_FILE: &str = "lock";
 /// exited. A file that is closed from then on may be unfinished.
 pub const RANKS_ENDING_FILE: &str = "ranks-ending";
 
+/// An empty file that exists while fencing keeps the ranks frozen, so that nothing else continues
+/// them.
+pub const FENCED_FILE: &str = "fenced";
+
 /// The shim's standard error.
 pub const LOG_FILE: &str = "shim.log";
 

@@ -7,13 +7,17 @@
 use super::{CheckpointDirectory, NodeCheckpoints, report};
 use crate::cluster::Cluster;
 use std::time::Duration;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 use yard_agent_shim::checkpoints::News;
 use yard_agent_shim::checkpoints::program::Request;
 use yard_core::checkpoints::{CheckpointEvent, NodeWork};
 
 /// The delay after a scan has failed, for example because the disk is full.
 const RETRY_DELAY: Duration = Duration::from_secs(5);
+
+/// How long the last announcement waits for a capture that is about to finish. One that takes
+/// longer includes the last files.
+const CAPTURE_END_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Sends the events of one assignment.
 pub(crate) struct Watcher<'a> {
@@ -52,9 +56,9 @@ impl Watcher<'_> {
         } else {
             // The cluster ignores the event during a capture.
             let mut work_rx = self.checkpoints.work.subscribe();
-            if !news.has_exited {
-                let _ = work_rx.wait_for(|work| !work.iter().any(|it| self.is_capturing(it))).await;
-            }
+            let capture_end = work_rx.wait_for(|work| !work.iter().any(|it| self.is_capturing(it)));
+            let wait = if news.has_exited { CAPTURE_END_TIMEOUT } else { Duration::MAX };
+            let _ = timeout(wait, capture_end).await;
             CheckpointEvent::LateFiles { allocation: assignment.allocation, step: news.step }
         };
         report(self.cluster, event).await;

@@ -75,6 +75,7 @@ struct Staged {
     files: PartFiles,
     checksum: u32,
     sequence: u64,
+    has_exited: bool,
 }
 
 /// What the trigger says about a listing: the files of the part, or why none are written.
@@ -123,7 +124,7 @@ fn try_capture(
     let scanned_at_ms = clock();
     let staged =
         store.update(|state| stage((plan, store), state, input, (copies, scanned_at_ms)))?;
-    let Staged { mut part_save, selection, files, checksum, sequence } = match staged {
+    let Staged { mut part_save, selection, files, checksum, sequence, has_exited } = match staged {
         Ok(staged) => staged,
         Err(outcome) => return Ok(outcome),
     };
@@ -140,8 +141,15 @@ fn try_capture(
     let destination = Destination { writer, reusable_hashes };
     let archive = part::write_part(entries, input.shared_count_max, &store.directory, destination)?;
     store.update(|state| {
+        // The cluster accepts no announcement of late files during a capture, and the ranks' last
+        // files cannot wait for another.
+        let last_listing = state.final_listing.as_ref().filter(|_| plan.is_reported && !has_exited);
+        if last_listing.is_some_and(|it| state::checksum(&state.tracker, it) != checksum) {
+            return Err(ErrorKind::NotFound.into());
+        }
         (state.captured_checksum, state.captured_sequence) = (checksum, sequence);
-        state.captured_report = input.report.as_ref().map(|it| (it.path.clone(), it.step));
+        state.captured_report =
+            input.report.as_ref().map(|it| (it.path.clone(), it.step, it.is_reporter));
         let save = input.report.as_ref().map_or(state.tracker.history.save_count, |it| it.step);
         state.late_files.record_capture(save, selection.keys);
         Ok(())
@@ -187,7 +195,7 @@ fn stage(
         writers.can_read && entry.version.len > 0 && entry.is_newer_than(RECENT_MS)
     });
     let pids: BTreeSet<u32> = writers.values().flat_map(|it| &it.pids).copied().collect();
-    let _freeze = (!pids.is_empty()).then(|| Freeze::start(pids)).transpose()?;
+    let freeze = (!pids.is_empty()).then(|| Freeze::start(&store.shim_dir, pids)).transpose()?;
     // The second listing also reveals files that were created or deleted during the first.
     let (part_save, listing, checksum) = match scan(state)? {
         Ok(found) if found.0.sequence == first_save.sequence || !plan.is_reported => found,
@@ -199,7 +207,18 @@ fn stage(
     let mut selection = Selection::new((plan, state), listing, &open_names);
     selection.frozen_names = writers.into_keys().collect();
     let files = selection.regular_files(plan, copies)?;
-    Ok(Ok(Staged { part_save, selection, files, checksum, sequence: state.tracker.sequence }))
+    if freeze.is_some_and(|freeze| !freeze.holds()) {
+        return Err(ErrorKind::NotFound.into());
+    }
+    let has_exited = state.final_listing.is_some();
+    Ok(Ok(Staged {
+        has_exited,
+        part_save,
+        selection,
+        files,
+        checksum,
+        sequence: state.tracker.sequence,
+    }))
 }
 
 fn judge_snapshot(

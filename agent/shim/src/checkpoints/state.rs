@@ -54,9 +54,10 @@ pub(super) struct Tracking {
     #[n(7)]
     #[cbor(default)]
     pub(super) captured_sequence: u64,
-    /// The path and the step of the last reported checkpoint that was captured.
+    /// The path and the step of the last reported checkpoint that was captured, and whether this
+    /// node has reported it.
     #[n(8)]
-    pub(super) captured_report: Option<(String, u64)>,
+    pub(super) captured_report: Option<(String, u64, bool)>,
     /// The keys of the files that are results of the job that `checkpoint.from` names.
     #[n(9)]
     #[cbor(default)]
@@ -76,7 +77,7 @@ pub(super) enum Ranks {
 /// Where an assignment's state is stored.
 pub(super) struct Store {
     pub(super) directory: PathBuf,
-    shim_dir: PathBuf,
+    pub(super) shim_dir: PathBuf,
 }
 
 impl Tracking {
@@ -142,7 +143,9 @@ impl Tracking {
             if has_save && !is_awaited { self.late_entries(listing) } else { Vec::new() };
         late.retain(|(name, _)| !listing::is_in_temporary(name));
         let mut shards = BTreeSet::new();
-        if let Some((path, step)) = self.captured_report.as_ref().filter(|_| !late.is_empty()) {
+        if let Some((path, step, is_reporter)) =
+            self.captured_report.as_ref().filter(|_| !late.is_empty())
+        {
             let files = (plan, listing, &self.tracker);
             let save =
                 ReportedSave::find(files, Some((path, *step)), /* has_succeeded */ false)?;
@@ -152,7 +155,8 @@ impl Tracking {
             let may_add_shards =
                 plan.parse_format().is_some_and(|it| it != CheckpointFormat::Lightning);
             let is_replaced = !shards.is_empty() && (!may_add_shards || save.has_later_checkpoint)
-                || save.own_entries().next().is_none() && save.has_later_checkpoint;
+                || save.own_entries().next().is_none()
+                    && (*is_reporter || save.has_later_checkpoint);
             let needs_copy = |(name, entry): &(&String, &Entry)| {
                 save.includes(name, entry) && (plan.is_output(name) || !save.has_later_checkpoint)
             };

@@ -129,7 +129,8 @@ pub(super) fn take_news(plan: &Plan, state: &mut Tracking, known_sequence: u64) 
     let mut due_sequence = tracker.due.map(|(sequence, _)| sequence);
     // The cluster recognizes only a repeated snapshot.
     due_sequence.take_if(|sequence| plan.is_reported && *sequence <= state.captured_sequence);
-    let step = state.captured_report.as_ref().map_or(tracker.history.save_count, |(_, step)| *step);
+    let step =
+        state.captured_report.as_ref().map_or(tracker.history.save_count, |(_, step, _)| *step);
     if due_sequence > Some(known_sequence) && !plan.is_reported {
         note_cross_node_reads(plan, tracker);
     }

@@ -7,6 +7,7 @@ use super::run::Shim;
 use nix::libc::{SIGCONT, SIGSTOP};
 use yard_agent_base::lease_file::LeaseFile;
 use yard_agent_base::process;
+use yard_agent_base::shim_dir::FENCED_FILE;
 use yard_agent_sys as sys;
 use yard_common::ExitCause;
 use yard_common::cause::LostReason;
@@ -93,8 +94,11 @@ impl Shim {
     /// Suspends the job's processes. A cgroup's freezer would also block the shim whenever it
     /// starts a process, and not every node has one.
     fn freeze(&mut self) {
-        if std::mem::replace(&mut self.fencing_deadlines.is_frozen, true) {
-            return;
+        // A capture of a checkpoint freezes processes too, and then continues them unless this file
+        // exists. The signals are repeated at each check, in case the disk is full.
+        self.fencing_deadlines.is_frozen = true;
+        if let Some(sandbox) = &self.sandbox {
+            let _ = std::fs::File::create(sandbox.shim_dir.join(FENCED_FILE));
         }
         let mut frozen_pids = std::collections::BTreeSet::new();
         for _ in 0..FREEZE_ROUNDS_MAX {
@@ -116,6 +120,9 @@ impl Shim {
         self.receive_agent_commands()?;
         if self.is_fencing_armed() {
             self.fencing_deadlines.is_frozen = false;
+            if let Some(sandbox) = &self.sandbox {
+                let _ = std::fs::remove_file(sandbox.shim_dir.join(FENCED_FILE));
+            }
             // Children first, so that no parent finds one stopped.
             let pids = process::descendants(std::process::id() as i32);
             pids.iter().rev().for_each(|pid| process::send_signal(*pid, SIGCONT));

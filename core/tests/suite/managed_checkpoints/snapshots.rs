@@ -230,3 +230,24 @@ fn further_snapshots_of_one_save_evict_no_earlier_save() {
     [1, 2, 2, 2].into_iter().for_each(|count| training.snapshot(save(Repeated, count)));
     assert_eq!(training.states(), "4:durable 1:durable");
 }
+
+#[test]
+fn a_job_that_is_protected_while_it_runs_resumes_from_a_snapshot() {
+    let mut training = Training::queued(3, gang_of(1, 1));
+    let cluster = &mut training.cluster;
+    cluster.apply_job_command(JobCommand::Hold { job: training.task.job, reason: String::new() });
+    let job = cluster.submit(gang_of(1, 1));
+    let allocation = cluster.place(job, TaskRange::one(0), &[A]);
+    cluster.report(A, allocation, ReportKind::Ready);
+    cluster.report_started(A, allocation, ONE_TASK);
+    let policy = yard_core::job::CheckpointPolicy { wait_ms: 0, total_wait_ms_max: 60_000 };
+    let revision = cluster.state.jobs[job].revision;
+    cluster.apply_job_command(JobCommand::Protect { job, revision, spec: "{}".into(), policy });
+    assert_eq!(cluster.state.checkpoint_work(A).assignments.len(), 1);
+
+    (training.task.job, training.allocation, training.nodes) = (job, allocation, vec![A]);
+    training.snapshot(save(Unconfirmed, 1));
+    training.cluster.apply_job_command(JobCommand::Requeue { job, tasks: None });
+    training.end_attempt(ExitCause::Signaled(15));
+    assert_eq!(training.start_attempt(&[B]).checkpoint.map(|point| point.step), Some(1));
+}

@@ -3,12 +3,12 @@
 //! backup. So that they can be found, each report also writes a *checkpoint record*, a small file
 //! next to the checkpoints.
 
-use super::{CheckpointFilesInput, CheckpointLocation, ResumeChoice, checkpoint_may_exist};
+use super::{CheckpointFilesInput, ResumeChoice, checkpoint_may_exist};
 use std::fs;
 use std::path::{Path, PathBuf};
 use yard_agent_base::helper::record::{self, CheckpointRecord};
 
-/// The checkpoint to resume from, if the checkpoint records or the file names reveal one. While the
+/// The checkpoint to resume from, if the checkpoint records reveal one. While the
 /// last checkpoint in the cluster's state still exists, no older one is chosen.
 pub(super) fn choose_after_restore(input: &CheckpointFilesInput) -> Option<ResumeChoice> {
     let records_directory =
@@ -18,12 +18,8 @@ pub(super) fn choose_after_restore(input: &CheckpointFilesInput) -> Option<Resum
         let (_, recorded_step) = &record.last;
         known_checkpoint.as_ref().is_none_or(|(_, known_step)| recorded_step >= known_step)
     };
-    let local_choice = match newest_recorded_checkpoints(input, records_directory)
-        .filter(is_not_older_than_known)
-    {
-        None if known_checkpoint.is_none() => infer_successors(input, records_directory),
-        record => record,
-    };
+    let local_choice =
+        newest_recorded_checkpoints(input, records_directory).filter(is_not_older_than_known);
     let CheckpointRecord { last, previous } =
         agree_with_gang(input, records_directory, local_choice?);
     let (path, step) = &last;
@@ -39,14 +35,14 @@ pub(super) fn choose_after_restore(input: &CheckpointFilesInput) -> Option<Resum
     })
 }
 
-/// The entries of a directory whose names are a number between a prefix and a suffix, with their
+/// The entries of a directory whose names are a prefix and a number, with their
 /// numbers, in ascending order.
-fn numbered_entries(directory: &Path, prefix: &str, suffix: &str) -> Vec<(u64, PathBuf)> {
+fn numbered_entries(directory: &Path, prefix: &str) -> Vec<(u64, PathBuf)> {
     let entries = fs::read_dir(directory).into_iter().flatten().flatten();
     let mut matches: Vec<(u64, PathBuf)> = entries
         .filter_map(|entry| {
             let name = entry.file_name();
-            let number = name.to_str()?.strip_prefix(prefix)?.strip_suffix(suffix)?;
+            let number = name.to_str()?.strip_prefix(prefix)?;
             Some((number.parse().ok()?, entry.path()))
         })
         .collect();
@@ -57,7 +53,7 @@ fn numbered_entries(directory: &Path, prefix: &str, suffix: &str) -> Vec<(u64, P
 /// The attempt numbers and directories of a task with `checkpoint.mode: published`, in ascending
 /// order.
 pub(super) fn attempt_directories(task_directory: &Path) -> Vec<(u64, PathBuf)> {
-    numbered_entries(task_directory, "attempt-", "")
+    numbered_entries(task_directory, "attempt-")
 }
 
 /// The newest recorded checkpoints that still exist, from the last attempt that has any.
@@ -66,7 +62,7 @@ fn newest_recorded_checkpoints(
     records_directory: &Path,
 ) -> Option<CheckpointRecord> {
     let records =
-        numbered_entries(records_directory, &record::file_name_prefix(&input.display_task_id), "");
+        numbered_entries(records_directory, &record::file_name_prefix(&input.display_task_id));
     records.iter().rev().find_map(|(_, path)| {
         let CheckpointRecord { last, previous } = CheckpointRecord::read(path)?;
         let mut existing_checkpoints =
@@ -76,40 +72,6 @@ fn newest_recorded_checkpoints(
             previous: existing_checkpoints.next(),
         })
     })
-}
-
-/// Infers the newest checkpoints from file names, since agents before 0.5.0 write no records.
-///
-/// If the last checkpoint in the cluster's state no longer exists, the job has replaced it. Its
-/// successors have the same name, but with a higher step. If there are several, the newest is
-/// skipped because it may be incomplete. A single successor must be complete, since a job deletes a
-/// checkpoint only after it has completed the next.
-fn infer_successors(
-    input: &CheckpointFilesInput,
-    records_directory: &Path,
-) -> Option<CheckpointRecord> {
-    let (uri, step) = input.last_checkpoint.as_ref()?;
-    let path = Path::new(&**uri);
-    let (prefix, suffix) = path.file_name()?.to_str()?.rsplit_once(&step.to_string())?;
-    // Remove the step's zero padding from the prefix: `step-0` becomes `step-`.
-    let prefix = prefix.trim_end_matches('0');
-    let directories = if input.is_published_mode {
-        // In this mode, the records directory is also the parent of the attempt directories.
-        attempt_directories(records_directory).into_iter().map(|(_, path)| path).collect()
-    } else {
-        vec![path.parent()?.to_path_buf()]
-    };
-    let entries = directories.iter().flat_map(|parent| numbered_entries(parent, prefix, suffix));
-    let mut successors: Vec<(u64, PathBuf)> = entries.filter(|(number, _)| number > step).collect();
-    successors.sort_unstable();
-    if successors.len() > 1 {
-        successors.pop();
-    }
-    let to_location = |(step, path): (u64, PathBuf)| -> CheckpointLocation {
-        (path.to_string_lossy().into(), step)
-    };
-    let mut newest_first = successors.into_iter().rev().map(to_location);
-    Some(CheckpointRecord { last: newest_first.next()?, previous: newest_first.next() })
 }
 
 /// Makes all nodes of a gang resume from the same checkpoint: each tries to write its choice to a
@@ -134,6 +96,7 @@ fn agree_with_gang(
 
 #[cfg(test)]
 mod tests {
+    use super::super::CheckpointLocation;
     use super::super::resume::choose_and_prepare;
     use super::*;
     use tempfile::TempDir;
@@ -250,22 +213,6 @@ mod tests {
         assert!(
             choose_and_prepare(&task.input).unwrap().notes[0].contains("reported no checkpoint")
         );
-    }
-
-    #[test]
-    fn without_records_a_deleted_checkpoint_is_replaced_by_a_complete_successor() {
-        let task = RestoredTask::new();
-        task.save(1, 120);
-        assert_eq!(
-            task.chosen_steps(),
-            [Some(10), None],
-            "nothing shows that step 120 is complete"
-        );
-        fs::remove_file(task.attempt_directory(1).join("step-010")).unwrap();
-        assert_eq!(task.chosen_steps(), [Some(120), None]);
-        task.save(2, 130);
-        task.save(2, 140);
-        assert_eq!(task.chosen_steps(), [Some(130), Some(120)]);
     }
 
     #[test]

@@ -151,8 +151,7 @@ fn unreported_checkpoints_note(input: &CheckpointFilesInput) -> Option<String> {
         return Some(format!(
             "attempt {} starts from the beginning: the cluster was restored from a backup that \
              has no checkpoint of this task, and no report was recorded next to the files in {}. \
-             Attempts that start on an agent before 0.5.0 record none. To use a checkpoint from \
-             there, submit a job whose command names it",
+             To use a checkpoint from there, submit a job whose command names it",
             input.attempt,
             path.display()
         ));

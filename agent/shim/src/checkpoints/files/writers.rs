@@ -11,6 +11,7 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 use std::{fs, io};
+use yard_agent_base::shim_dir::FENCED_FILE;
 
 /// The permissions of a link in `/proc/PID/fd`, which show how the file was opened.
 const READABLE: u32 = 0o400;
@@ -33,6 +34,7 @@ pub(crate) struct Writers {
 pub(crate) struct Freeze {
     /// Continues the processes when its input is closed, and so even if this process is killed.
     guard: Child,
+    pids: BTreeSet<u32>,
 }
 
 /// Those of `files` that a process of this user has open for writing.
@@ -79,24 +81,32 @@ pub(crate) fn find(files: &[(&String, &Entry)]) -> BTreeMap<String, Writers> {
 }
 
 impl Freeze {
-    /// Stops those of the processes that are not stopped already.
-    pub(crate) fn start(mut pids: BTreeSet<u32>) -> io::Result<Freeze> {
-        pids.retain(|pid| *pid != std::process::id() && !is_stopped(*pid));
+    /// Stops processes of the assignment with this shim directory. Those that are stopped already
+    /// stay so afterwards, as do all if fencing has frozen them meanwhile.
+    pub(crate) fn start(shim_dir: &Path, mut pids: BTreeSet<u32>) -> io::Result<Freeze> {
+        pids.remove(&std::process::id());
+        let running: Vec<u32> = pids.iter().copied().filter(|pid| !is_stopped(*pid)).collect();
         let guard = Command::new("/bin/sh")
-            .args(["-c", r#"read -r _; kill -CONT "$@""#, "yard-freeze"])
-            .args(pids.iter().map(u32::to_string))
+            .args(["-c", r#"read -r _; [ -e "$0" ] || kill -CONT "$@""#])
+            .arg(shim_dir.join(FENCED_FILE))
+            .args(running.iter().map(u32::to_string))
             .process_group(0)
             .stdin(Stdio::piped())
             .stdout(Stdio::null())
             .stderr(Stdio::null())
             .spawn()?;
         // An error means that the process has exited.
-        pids.retain(|pid| kill(Pid::from_raw(*pid as i32), Signal::SIGSTOP).is_ok());
-        let deadline = Instant::now() + STOP_TIMEOUT;
-        while !pids.iter().all(|pid| is_stopped(*pid)) && Instant::now() < deadline {
+        running.iter().for_each(|pid| _ = kill(Pid::from_raw(*pid as i32), Signal::SIGSTOP));
+        let (freeze, deadline) = (Freeze { guard, pids }, Instant::now() + STOP_TIMEOUT);
+        while !freeze.holds() && Instant::now() < deadline {
             std::thread::sleep(Duration::from_millis(1));
         }
-        Ok(Freeze { guard })
+        Ok(freeze)
+    }
+
+    /// Whether all processes are stopped.
+    pub(crate) fn holds(&self) -> bool {
+        self.pids.iter().all(|pid| is_stopped(*pid))
     }
 }
 

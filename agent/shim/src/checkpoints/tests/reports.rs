@@ -400,3 +400,18 @@ fn a_node_does_not_capture_the_restored_files_of_another_node() {
         assert_eq!(node.copy(input("state", 1)).files(), ["notes", "state/rank1"]);
     }
 }
+
+#[test]
+fn a_file_that_follows_a_report_is_late_while_the_checkpoint_exists() {
+    for is_deleted in [false, true] {
+        let node = Node::with_files(None, &["step-5"]);
+        node.capture(input("step-5", 5));
+        assert!(!node.has_late_files());
+        node.write("scores.csv", b"0.9");
+        File::open(node.path("scores.csv")).unwrap().set_modified(SystemTime::UNIX_EPOCH).unwrap();
+        if is_deleted {
+            fs::remove_file(node.path("step-5")).unwrap();
+        }
+        assert_eq!(node.has_late_files(), !is_deleted);
+    }
+}
