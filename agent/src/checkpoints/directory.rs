@@ -108,7 +108,9 @@ impl CheckpointDirectory {
         };
         launch.checkpoint = Some(CheckpointSettings::of_working_directory());
         let bytes = shim_input.to_bytes();
-        CheckpointDirectory::with_input(paths, shim_input, agent_executable)?.create()?;
+        let directory = CheckpointDirectory::with_input(paths, shim_input, agent_executable)?;
+        directory.create()?;
+        directory.note("the job is protected from now on, whatever an earlier warning says");
         Plan { position, node_count, ..plan }.write(&paths.shim_dir(id))?;
         // The shim has read the file already. The stages that follow the exit read it again.
         write_durably(&path, &bytes, 0o600).map_err(io::Error::other)

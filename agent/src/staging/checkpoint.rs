@@ -46,6 +46,10 @@ const RESTORE_RETRY_DELAY: Duration = Duration::from_millis(500);
 /// those ranks report a checkpoint after this timeout, it includes no files from this node.
 const GANG_EXIT_TIMEOUT: Duration = Duration::from_secs(5 * 60);
 
+/// How long a node delays the collection of its outputs for the first node's exit. This is less
+/// than the shortest time that is allowed for saving.
+const PRUNE_TIMEOUT: Duration = Duration::from_secs(60);
+
 pub(super) struct CheckpointStage;
 
 /// Scans a job's `checkpoint.path` and its outputs once more, before the outputs are collected.
@@ -137,22 +141,69 @@ impl Stage for LastScanStage {
                 && let Ok(News { notes, .. }) = directory.run(&finish_request(staged), None).await
             {
                 notes.iter().for_each(|note| directory.report(note));
+                let has_shards = directory.first_snapshot_name.is_some()
+                    && staged.shim_input.assignment.node_rank > 0;
+                let has_succeeded =
+                    matches!(finish_request(staged), Request::Finish { has_failed: false });
+                if has_shards && has_succeeded && !staged.launch.outputs.is_empty() {
+                    let _ = timeout(PRUNE_TIMEOUT, repeat_last_deletions(staged, &directory)).await;
+                }
             }
             Vec::new()
         })
     }
 }
 
+/// Deletes this node's shards of the saves that the first node has deleted before its exit, so that
+/// the outputs have no fragments of them.
+async fn repeat_last_deletions(staged: &StagedAssignment, directory: &CheckpointDirectory) {
+    report_exit(staged).await;
+    let directories_in = |work: &Option<NodeWork>| {
+        let mut assignments = work.as_ref()?.assignments.iter();
+        match assignments.find(|listed| listed.id == staged.shim_input.id) {
+            Some(listed) if listed.save_status == SaveStatus::RanksRunning => None,
+            listed => {
+                Some(listed.and_then(|it| it.obsolete_directories.clone()).unwrap_or_default())
+            }
+        }
+    };
+    let mut work_rx = staged.context.checkpoints.work.subscribe();
+    let directories = work_rx
+        .wait_for(|work| directories_in(work).is_some())
+        .await
+        .ok()
+        .and_then(|work| directories_in(&work));
+    if let Some(directories) = directories.filter(|directories| !directories.is_empty())
+        && let Err(error) = directory.run::<()>(&Request::Prune(directories), None).await
+    {
+        directory.warn(&format!("cannot delete the shards of old saves: {error}"));
+    }
+}
+
+/// Announces the last save, and reports that the ranks have exited. A repetition has no effect.
+async fn report_exit(staged: &StagedAssignment) {
+    let StageContext { cluster, checkpoints, .. } = &*staged.context;
+    let (mut has_new_files, mut deleted_directories) = (false, None);
+    if let Ok(directory) = &directory_of(staged) {
+        // If the scan fails, so will the capture, which reports the cause.
+        has_new_files = true;
+        if let Ok(news) = directory.run::<News>(&finish_request(staged), None).await {
+            let watcher = Watcher { cluster, checkpoints, directory };
+            watcher.announce(&news).await;
+            watcher.repeat_ignored_capture().await;
+            has_new_files = news.has_new_files;
+            deleted_directories = Some(news.deleted_directories).filter(|it| !it.is_empty());
+        }
+    }
+    let assignment = staged.shim_input.id;
+    let event = CheckpointEvent::RanksExited { assignment, has_new_files, deleted_directories };
+    checkpoints::report(cluster, event).await;
+}
+
 /// Reports that the ranks have exited, and waits until the attempt's last checkpoint is copied.
 async fn wait_until_copied(staged: &StagedAssignment) {
-    let context = &staged.context;
-    let assignment = staged.shim_input.id;
-    let has_new_files = match directory_of(staged) {
-        Ok(directory) => announce_exit(staged, &directory).await,
-        Err(_) => false,
-    };
-    let event = CheckpointEvent::RanksExited { assignment, has_new_files };
-    checkpoints::report(&context.cluster, event).await;
+    let (context, assignment) = (&staged.context, staged.shim_input.id);
+    report_exit(staged).await;
 
     // The leader lists an assignment in `NodeWork` until its attempt has ended, so an
     // unlisted assignment is done.
@@ -168,18 +219,6 @@ async fn wait_until_copied(staged: &StagedAssignment) {
     if timeout(GANG_EXIT_TIMEOUT, work_rx.wait_for(has_gang_exited)).await.is_ok() {
         let _ = work_rx.wait_for(|work| status_in(work) == Some(SaveStatus::Done)).await;
     }
-}
-
-/// Announces the last save, and returns whether the job has left files that no capture has.
-async fn announce_exit(staged: &StagedAssignment, directory: &CheckpointDirectory) -> bool {
-    let request = finish_request(staged);
-    // If the scan fails, so will the capture, which reports the cause.
-    let Ok(news) = directory.run::<News>(&request, None).await else { return true };
-    let StageContext { cluster, checkpoints, .. } = &*staged.context;
-    let watcher = Watcher { cluster, checkpoints, directory };
-    watcher.announce(&news).await;
-    watcher.repeat_ignored_capture().await;
-    news.has_new_files
 }
 
 /// The request for the last scan.

@@ -12,9 +12,9 @@ use crate::checkpoints::{CheckpointEvent, KEPT_STEPS_MAX, Part, SaveStatus, Task
 use crate::command::{Object, Reply};
 use crate::event::Event;
 use crate::limits::{JOB_CHECKPOINTED_TASKS_MAX, SNAPSHOT_LOAD_MS_MAX};
-use crate::mutant;
 use crate::resume::needs_diagnosis;
 use crate::state::{Checkpoint, State, Timer};
+use crate::{feature, mutant};
 use std::collections::BTreeSet;
 use yard_common::ExitCause;
 use yard_common::id::{AllocationId, JobId, NodeId, TaskId, TaskRange};
@@ -86,18 +86,19 @@ impl State {
             CheckpointEvent::SourceChosen { allocation, number } => {
                 self.on_source_chosen(context, node, *allocation, *number);
             }
-            CheckpointEvent::RanksExited { assignment, has_new_files } => {
+            CheckpointEvent::RanksExited { assignment, has_new_files, deleted_directories } => {
                 let Some((task, _)) = self.managed_task_of(assignment.allocation) else {
                     return Reply::Done;
                 };
                 let allocation = &self.allocations[assignment.allocation];
                 let position = allocation.assignment_index(node, assignment.group_index);
-                self.update_checkpoints(context, task, |record, _| {
-                    if let Some((attempt, position)) = record.attempt.as_mut().zip(position)
-                        && attempt.exited_positions.insert(position as u32)
-                    {
-                        attempt.has_new_files |= has_new_files;
-                    }
+                self.update_checkpoints(context, task, |record, state| {
+                    let deleted = deleted_directories
+                        .as_deref()
+                        .filter(|_| state.feature_level >= feature::VERIFIED_RESULTS);
+                    position
+                        .into_iter()
+                        .for_each(|it| record.on_ranks_exited(it as u32, *has_new_files, deleted));
                 });
             }
         }

@@ -34,6 +34,9 @@ pub enum CheckpointEvent {
         /// Whether its checkpoint directory has files that no capture has included.
         #[n(1)]
         has_new_files: bool,
+        /// The last [`PartSave::deleted_directories`] of the first node.
+        #[n(2)]
+        deleted_directories: Option<Vec<Box<str>>>,
     },
     /// An attempt starts from a checkpoint of the job that `checkpoint.from` names. Only the first
     /// such event of an attempt counts.

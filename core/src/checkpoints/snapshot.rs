@@ -173,6 +173,27 @@ impl TaskCheckpoints {
         *announced_sequence = sequence.max(*announced_sequence);
     }
 
+    /// Records that the ranks at `position` have exited, and which saves they have deleted.
+    pub(crate) fn on_ranks_exited(
+        &mut self,
+        position: u32,
+        has_new_files: bool,
+        deleted: Option<&[Box<str>]>,
+    ) {
+        let Some(attempt) = &mut self.attempt else { return };
+        if !attempt.exited_positions.insert(position) {
+            return;
+        }
+        attempt.has_new_files |= has_new_files;
+        let Some(deleted) = deleted.filter(|_| position == 0) else { return };
+        let part_save = PartSave { deleted_directories: deleted.into(), ..PartSave::default() };
+        if let Some(rounds) =
+            attempt.snapshot_rounds.as_mut().filter(|_| part_save.is_within_limits())
+        {
+            rounds.deleted_directories = part_save.deleted_directories;
+        }
+    }
+
     /// Records the capture of a part of a snapshot.
     pub(crate) fn on_snapshot_captured(
         &mut self,

@@ -35,7 +35,7 @@ pub struct NodeWork {
 }
 
 /// An assignment with managed checkpoints.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct ManagedAssignment {
     /// The assignment.
     #[n(0)]
@@ -46,6 +46,9 @@ pub struct ManagedAssignment {
     /// What its attempt still waits for.
     #[n(2)]
     pub save_status: SaveStatus,
+    /// Once all ranks have exited, the last [`CaptureRequest::obsolete_directories`].
+    #[n(3)]
+    pub obsolete_directories: Option<Vec<Box<str>>>,
 }
 
 /// A request to capture a part. It stays in the list until the checkpoint is *complete*: all parts
@@ -348,7 +351,16 @@ impl State {
             }
             let assignment_id = Allocation::assignment_id(attempt.allocation, assignment);
             let save_status = attempt.announced_status;
-            work.assignments.push(ManagedAssignment { id: assignment_id, task, save_status });
+            let rounds = attempt.snapshot_rounds.as_ref().filter(|_| position > 0);
+            let obsolete_directories = rounds.map(|rounds| rounds.deleted_directories.clone());
+            work.assignments.push(ManagedAssignment {
+                id: assignment_id,
+                task,
+                save_status,
+                obsolete_directories: obsolete_directories
+                    .clone()
+                    .filter(|_| save_status != SaveStatus::RanksRunning),
+            });
             let Some(checkpoint) = incomplete else { continue };
             let report = checkpoint.report.as_ref();
             // An assignment that had finished before the capture has no directory to read.
@@ -359,11 +371,7 @@ impl State {
             let is_only_assignment_on_node =
                 attempt.nodes.iter().filter(|other_node| **other_node == node).count() == 1;
             work.captures.push(CaptureRequest {
-                obsolete_directories: attempt
-                    .snapshot_rounds
-                    .as_ref()
-                    .filter(|_| position > 0)
-                    .map(|rounds| rounds.deleted_directories.clone()),
+                obsolete_directories,
                 kept_steps: attempt.kept_steps.clone().filter(|_| position > 0),
                 part: PartId { task, attempt: attempt.number, number: checkpoint.number, position },
                 assignment: assignment_id,

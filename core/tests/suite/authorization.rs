@@ -412,6 +412,7 @@ fn node_commands(fixture: &Fixture) -> Vec<Command> {
             event: CheckpointEvent::RanksExited {
                 assignment: AssignmentId { allocation: AllocationId(0), group_index: 0 },
                 has_new_files: false,
+                deleted_directories: None,
             },
         },
     ];

@@ -174,7 +174,8 @@ impl Training {
     fn report_exit(&mut self, node: NodeId, cause: ExitCause, has_new_files: bool) {
         self.cluster.report_exited(node, self.allocation, cause);
         let assignment = AssignmentId { allocation: self.allocation, group_index: 0 };
-        let event = CheckpointEvent::RanksExited { assignment, has_new_files };
+        let event =
+            CheckpointEvent::RanksExited { assignment, has_new_files, deleted_directories: None };
         let command = Command::Node(NodeCommand::ReportCheckpointEvent { node, event });
         self.cluster.apply_ok(Actor::Node(node), command);
     }

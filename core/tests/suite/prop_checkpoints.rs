@@ -140,7 +140,11 @@ impl Scenario {
             let node = assignment.node;
             self.cluster.report_exited(node, allocation, ExitCause::Exited(0));
             let assignment = AssignmentId { allocation, group_index: 0 };
-            let event = CheckpointEvent::RanksExited { assignment, has_new_files: true };
+            let event = CheckpointEvent::RanksExited {
+                assignment,
+                has_new_files: true,
+                deleted_directories: None,
+            };
             let command = Command::Node(NodeCommand::ReportCheckpointEvent { node, event });
             self.cluster.apply_ok(Actor::Node(node), command);
         }

@@ -99,6 +99,7 @@ impl TestCluster {
             (_, Some(attempt)) => CheckpointEvent::RanksExited {
                 assignment: AssignmentId { allocation: attempt.allocation, group_index: 0 },
                 has_new_files: detail_seed.is_multiple_of(2),
+                deleted_directories: None,
             },
             (_, None) => return,
         };

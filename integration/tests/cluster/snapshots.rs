@@ -80,7 +80,7 @@ fn a_rehearsal_tests_a_copy_and_leaves_the_job_running() {
     };
     let (right, wrong) = (submit_with("--resume"), submit_with("--wrong"));
     let failing = cluster.yard(&["rehearse", &wrong]).spawn();
-    cluster.yard(&["rehearse", &right]).run_ok().assert_stderr_has(&["passed: job"]);
+    cluster.yard(&["rehearse", &right]).run_ok().assert_stderr_has(&["passed: its copy"]);
     failing.wait().assert_stderr_has(&["ended before it saved"]);
     for job in [&right, &wrong] {
         let shown = cluster.yard(&["show", job, "-o", "json"]).run_ok().json();
@@ -109,6 +109,22 @@ fn a_running_job_is_protected_with_the_saves_that_it_has_made() {
     cluster.yard(&["wait", &job]).run_ok();
     let logs = cluster.yard(&["logs", &job]).run_ok().stdout;
     assert_eq!(logs.trim_end(), format!("one,two,{script}best"));
+}
+
+#[test]
+fn an_output_has_no_shard_of_a_save_that_rank_0_deleted_just_before_its_exit() {
+    let cluster = Cluster::start(2);
+    let script = r#"save() { mkdir -p out/step-$1; printf '\0' > out/step-$1/$YARD_RANK; }
+        save 1; until [ -e $YARD_CHECKPOINT_REQUEST ]; do sleep 0.05; done
+        save 2; [ $YARD_RANK != 0 ] || rm -r out/step-1"#;
+    let fields = "nodes: 2\ncheckpoint: out\noutputs: {model: {path: out}}";
+    let job = submit(&cluster.home, fields, script);
+    await_durable_snapshot(&cluster.home, &job, 1);
+    cluster.yard(&["checkpoint", &job]).run_ok();
+    cluster.yard(&["wait", &job]).run_ok();
+    cluster.yard(&["files", "get", &format!("{job}:model"), "got"]).run_ok();
+    let has = |name: &str| cluster.home.work_dir().join("got").join(name).exists();
+    assert_eq!(["step-1", "step-2/0", "step-2/1"].map(has), [false, true, true]);
 }
 
 #[test]

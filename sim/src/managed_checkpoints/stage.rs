@@ -115,9 +115,11 @@ impl World {
             worker.activities.entry(Activity::ReportRanksExited(id)).or_insert_with(|| {
                 let has_new_files = self.rng.chance_permille(300);
                 let mut activity_state = ActivityState::default();
-                activity_state
-                    .events
-                    .push_back(CheckpointEvent::RanksExited { assignment: id, has_new_files });
+                activity_state.events.push_back(CheckpointEvent::RanksExited {
+                    assignment: id,
+                    has_new_files,
+                    deleted_directories: None,
+                });
                 activity_state
             });
         let Some(work) = worker.work.as_ref().filter(|_| activity_state.events.is_empty()) else {

@@ -8,9 +8,9 @@ use super::advice::unpreserved;
 use super::archive::unpack::{self, UnpackInput};
 use super::capture::{self, CaptureInput, CaptureOutcome};
 use super::files::plan::{Plan, enter_writable_layer};
-use super::restore;
 use super::state::{Ranks, Store};
 use super::watch::{self, News};
+use super::{pruning, restore};
 use serde::{Deserialize, Serialize};
 use std::fs::File;
 use std::io::{self, ErrorKind};
@@ -41,6 +41,8 @@ pub enum Request {
         /// Whether they have failed, or a signal has ended them.
         has_failed: bool,
     },
+    /// Deletes the directories that the first node has deleted. The response is empty.
+    Prune(Vec<Box<str>>),
     /// Searches the working directory of a job without checkpoints for a model that was saved after
     /// a time, in milliseconds since 1970. The response is its path in that directory, if any.
     FindUnpreservedModel(PathBuf, u64),
@@ -110,6 +112,10 @@ fn run(account_argument: &str) -> io::Result<serde_json::Value> {
             let ranks = if has_failed { Ranks::Killed } else { Ranks::Exited };
             let finish = |plan| watch::finish(&plan, &store, ranks, boot_clock_ms());
             serde_json::to_value(store.plan()?.map_or(Ok(News::default()), finish)?)?
+        }
+        Request::Prune(directories) => {
+            let prune = |plan| pruning::delete_obsolete_saves(&plan, &store, &directories);
+            serde_json::to_value(store.plan()?.map_or(Ok(()), prune)?)?
         }
         Request::FindUnpreservedModel(workdir, since_wall_ms) => {
             let model = unpreserved::find_model(&workdir, &[], since_wall_ms);

@@ -55,7 +55,7 @@ pub(super) fn delete_obsolete_saves(
     }
     store.update(|state| {
         let tracker = &mut state.tracker;
-        for directory in directories.iter().filter(|_| state.final_listing.is_none()) {
+        for directory in directories {
             let is_below = |name: &String| names::below(name, directory).is_some();
             let mut new_names = tracker
                 .history
@@ -69,6 +69,9 @@ pub(super) fn delete_obsolete_saves(
                 && fs::remove_dir_all(root.on_node).is_ok()
             {
                 tracker.files.retain(|name, _| !is_below(name));
+                if let Some(listing) = &mut state.final_listing {
+                    listing.entries.retain(|name, _| !is_below(name));
+                }
             }
         }
         Ok(())

@@ -102,6 +102,7 @@ impl Tracking {
         let examined_ns = state.tracker.files.values().map(|file| file.version.modified_ns).max();
         let commits = Commits { examined_ns: examined_ns.unwrap_or(0), last: None };
         state.tracker.commits = plan.saves_databases.then_some(commits);
+        state.tracker.needs_number = plan.needs_step;
         state.captured_checksum = checksum(&state.tracker, listing);
         state
     }
@@ -376,7 +377,10 @@ fn declared_names(plan: &Plan, new_names: &[&String]) -> Option<Vec<String>> {
     let visibility =
         if plan.node_count > 1 { Visibility::FilesOfThisNode } else { Visibility::FilesOfAllNodes };
     let mut complete = Vec::new();
-    for root in plan.roots.iter().filter(|root| !root.is_output) {
+    // A checkpoint may be in any directory above a new file.
+    let parents = new_names.iter().flat_map(|name| names::ancestors(name).chain([""]));
+    let parents = parents.collect::<BTreeSet<_>>().into_iter().filter_map(|name| plan.locate(name));
+    for root in parents.filter(|root| !root.is_output) {
         for candidate in layout::list_candidates(&format, &root.on_node).unwrap_or_default() {
             let Ok(rest) = candidate.path.strip_prefix(&root.on_node) else { continue };
             let name = names::join(&root.name, &names::to_text(rest.as_os_str()));
@@ -389,5 +393,6 @@ fn declared_names(plan: &Plan, new_names: &[&String]) -> Option<Vec<String>> {
         }
     }
     complete.sort();
+    complete.dedup();
     Some(complete.into_iter().rev().map(|(_, name)| name).collect())
 }

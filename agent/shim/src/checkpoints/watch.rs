@@ -15,7 +15,7 @@ use std::time::{Duration, Instant, SystemTime};
 use std::{fs, io};
 use yard_agent_sys::boot_clock_ms;
 use yard_common::node_event::{EventKind, NodeEvent};
-use yard_core::checkpoints::{Evidence, ResumeCheck};
+use yard_core::checkpoints::{Evidence, PartSave, ResumeCheck};
 
 /// The shortest pause between two scans, and the one while a save is in progress.
 const SCAN_PAUSE: Duration = Duration::from_millis(500);
@@ -40,6 +40,8 @@ pub struct News {
     pub has_exited: bool,
     /// After the exit, whether any file has changed since the last capture.
     pub has_new_files: bool,
+    /// After the exit, the last directories of numbered saves that the job has deleted.
+    pub deleted_directories: Vec<Box<str>>,
 }
 
 /// Waits for news. The agent has reported `known_sequence` and `known_steps` already.
@@ -152,7 +154,10 @@ pub(super) fn finish(plan: &Plan, store: &Store, ranks: Ranks, now_ms: u64) -> i
         let mut listing = store.scan(plan, state, (now_ms, ranks))?;
         if state.final_listing.is_none() {
             keep_final_files((plan, store), state, ranks, &mut listing)?;
-            if plan.position == 0 && store.has_read_restored() == Some(false) {
+            if plan.position == 0
+                && ranks == Ranks::Exited
+                && store.has_read_restored() == Some(false)
+            {
                 let note = "the ranks exited without reading the restored checkpoint. \
                     If the job has succeeded, it has not continued its training; check \
                     its logs";
@@ -163,7 +168,8 @@ pub(super) fn finish(plan: &Plan, store: &Store, ranks: Ranks, now_ms: u64) -> i
         let has_files =
             listing.files().any(|(name, entry)| state.tracker.is_own(name, entry.version));
         // If the job has succeeded, a last snapshot replaces a partial one of the same files.
-        let save = state.tracker.describe_as_is(plan.format.is_some(), now_ms).save;
+        let PartSave { save, deleted_directories, .. } =
+            state.tracker.describe_as_is(plan.format.is_some(), now_ms);
         let has_new_files = if plan.is_reported {
             state.late_entries(&listing).iter().any(|(name, _)| !plan.is_output(name))
         } else {
@@ -172,7 +178,11 @@ pub(super) fn finish(plan: &Plan, store: &Store, ranks: Ranks, now_ms: u64) -> i
                     || save.is_some_and(|save| save.evidence == Evidence::Partial))
         };
         state.final_listing = Some(listing);
-        Ok(News { has_new_files, ..take_news(plan, state, /* known_sequence */ 0) })
+        Ok(News {
+            has_new_files,
+            deleted_directories,
+            ..take_news(plan, state, /* known_sequence */ 0)
+        })
     })
 }
 

@@ -51,7 +51,7 @@ impl Step for RestoreSnapshot {
         {
             sandbox.add_checkpoint_event(EventKind::Checkpoint.warning(
                 "$YARD_RESUME_STEP in checkpoint.resume_args is 0, because the name of \
-                 the restored save has no number",
+                 the restored save has no number; set checkpoint.format to its pattern",
             ));
         }
         Ok(())
@@ -160,6 +160,10 @@ fn build_plan(sandbox: &Sandbox, settings: &SnapshotSettings) -> Result<Plan, Pr
         own_resume_name: resume_name
             .filter(|_| !sandbox.resumes_from_other_job)
             .map(|(name, _)| name.to_string()),
+        needs_step: checkpoint
+            .iter()
+            .flat_map(|it| it.resume_args.iter().flatten())
+            .any(|it| it.contains("YARD_RESUME_STEP")),
         has_resume_arguments: sandbox.resume_arguments().is_some(),
         // A job that is told what to load may have the database of an experiment tracker instead.
         saves_databases: checkpoint.is_some_and(|it| {

@@ -87,13 +87,14 @@ pub(crate) async fn run(session: &Session, args: &RehearseArgs) -> Result<u8, Fa
             _ = interrupt.recv() => Err(Failure::usage("the rehearsal was interrupted", "")),
         };
         let cleanup = task.discard(matches!(verdict, Ok(Verdict::Continued))).await;
-        (format!("job {copy}"), format!("{copy} --attempt 1"), cleanup.and(verdict)?)
+        ("its copy".into(), format!("{copy} --attempt 1"), cleanup.and(verdict)?)
     };
     print_message(&match verdict {
         Verdict::Continued => format!("{selected}: passed: {subject} continued from {name}"),
         Verdict::StartedOver => format!(
-            "{selected}: failed: {subject} did not continue from {name}, but started over; set \
-             checkpoint.resume_args to the arguments that make the script resume"
+            "{selected}: failed: {subject} did not continue from {name}, but started over. To \
+             correct the job, cancel it, and run `yard retry {selected} --set \
+             checkpoint.resume_args=ARGUMENTS`"
         ),
         Verdict::Unknown => format!(
             "{selected}: not verified: {subject} saved again, but its node does not record \
@@ -175,8 +176,8 @@ impl Task<'_> {
         let status = explanation.managed_checkpoints.ok_or_else(|| {
             Failure::usage(
                 format!("the cluster keeps no copies of the checkpoints of job {}", self.job_id),
-                "set checkpoint.path; or, with checkpoint.dir, run `yard requeue` and compare the \
-                 logs",
+                "run `yard set JOB --checkpoint`; or, with checkpoint.dir, run `yard requeue` and \
+                 compare the logs",
             )
         })?;
         Ok((explanation.progress.map_or(0, |progress| progress.attempt), status))

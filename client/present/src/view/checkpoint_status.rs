@@ -110,7 +110,7 @@ fn snapshot_lines(status: &v1::CheckpointStatus) -> Vec<String> {
         let evidence = match snapshot.evidence() {
             SnapshotEvidence::Unspecified => return None,
             SnapshotEvidence::Partial => "partial: a usual file is missing or truncated",
-            SnapshotEvidence::Unconfirmed => "unconfirmed: its files are closed and intact",
+            SnapshotEvidence::Unconfirmed => "unconfirmed: no earlier save has the same files",
             SnapshotEvidence::Repeated => "repeated: it has the files of earlier saves",
             SnapshotEvidence::Declared => "declared: by the format, or by the job's success",
         };

@@ -246,7 +246,9 @@ fn a_job_that_is_protected_while_it_runs_resumes_from_a_snapshot() {
     assert_eq!(cluster.state.checkpoint_work(A).assignments.len(), 1);
 
     (training.task.job, training.allocation, training.nodes) = (job, allocation, vec![A]);
-    training.snapshot(save(Unconfirmed, 1));
+    announce(&mut training.cluster, A, allocation, 1);
+    capture(&mut training.cluster, A, 1, save(Unconfirmed, 1));
+    training.upload();
     training.cluster.apply_job_command(JobCommand::Requeue { job, tasks: None });
     training.end_attempt(ExitCause::Signaled(15));
     assert_eq!(training.start_attempt(&[B]).checkpoint.map(|point| point.step), Some(1));

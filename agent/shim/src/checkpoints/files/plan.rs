@@ -66,6 +66,9 @@ pub struct Plan {
     /// Whether a commit to a database counts as a save.
     #[serde(default)]
     pub saves_databases: bool,
+    /// Whether the resume arguments have `$YARD_RESUME_STEP`.
+    #[serde(default)]
+    pub needs_step: bool,
 }
 
 /// A preserved file or directory.

@@ -243,6 +243,11 @@ fn tensorflow_resumes_from_the_prefix_of_its_files() {
     let mut node = Node::start();
     node.save(&["out/ckpt-2.data-00000-of-00001", "out/ckpt-2.index"], "weights");
     assert_eq!(&*node.last_save().path, "out/ckpt-2");
+
+    let mut node = Node::start();
+    node.write("out/w2v.model.vectors.raw", "large vectors");
+    node.save(&["out/w2v.model"], "w");
+    assert_eq!(&*node.last_save().path, "out/w2v.model");
 }
 
 #[test]
@@ -442,4 +447,24 @@ fn an_open_file_of_another_job_delays_no_snapshot() {
     other.write_to(&file, b"\x001");
     node.save(&["out/ckpt"], "1");
     assert_eq!(node.evidence(), [Unconfirmed]);
+}
+
+#[test]
+fn a_pattern_matches_in_subdirectories_and_is_warned_of_if_it_never_does() {
+    for (format, expected) in [("*_net", &[Declared; 3][..]), ("*.other", &[])] {
+        let mut node = Node::with_plan(|plan| plan.format = Some(format.into())).restored_from(&[]);
+        (1..=3).for_each(|epoch| node.save(&[&format!("out/run/{epoch}_net")], "w"));
+        assert_eq!(node.evidence(), expected);
+        let has_warned = node.notes.iter().any(|note| note.contains("checkpoint.format"));
+        assert_eq!(has_warned, expected.is_empty());
+    }
+}
+
+#[test]
+fn a_job_that_resumes_by_a_number_gets_the_numbered_copy_of_its_latest_save() {
+    for (needs_step, expected) in [(false, "out/latest_G"), (true, "out/12_G")] {
+        let mut node = Node::with_plan(|plan| plan.needs_step = needs_step).restored_from(&[]);
+        node.save(&["out/latest_G", "out/12_G"], "w");
+        assert_eq!(&*node.last_save().path, expected);
+    }
 }

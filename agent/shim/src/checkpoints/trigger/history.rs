@@ -170,11 +170,11 @@ impl History {
         }
         // TensorFlow restores `ckpt-2` from `ckpt-2.index` and `ckpt-2.data-*`, and CNTK restores
         // `model` from `model` and `model.ckp`.
-        let stem = name.rsplit_once('.').map(|(stem, _)| stem);
+        let mut stems = name.rmatch_indices('.').map(|(end, _)| &name[..end]);
         let is_prefix = |stem: &&str| {
             self.save.contains_key(*stem) || self.save.contains_key(&format!("{stem}.index"))
         };
-        Some(stem.filter(is_prefix).unwrap_or(name))
+        Some(stems.find(is_prefix).unwrap_or(name))
     }
 
     /// The file that decides [`History::resume_path`], and its size.

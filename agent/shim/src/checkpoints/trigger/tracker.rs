@@ -17,6 +17,7 @@ use minicbor::{Decode, Encode};
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 use yard_common::node_event::{EventKind, NodeEvent};
+use yard_common::save_name::save_number;
 use yard_core::checkpoints::{
     DELETED_DIRECTORIES_MAX, Evidence, NodeSave, PartSave, ResumeCheck, SAVE_PAUSE_MS_MAX,
 };
@@ -27,6 +28,11 @@ pub(crate) const QUIET_MS: u64 = 2_000;
 const CONTINUOUS_INTERVAL_MS: u64 = 5_000;
 /// A file that stays open for reading and writing for this long is a database.
 const DATABASE_OPEN_MS_MIN: u64 = 10_000;
+
+/// An attempt gets a warning if the training has made this many saves, and none matches its format.
+const UNUSABLE_SAVES_MAX: u64 = 3;
+
+const FORMAT_MISMATCH: &str = "it has no complete checkpoint in the job's checkpoint.format";
 
 /// A text file that changes in this many scans, while no binary file does, is a log.
 const LOG_REWRITES_MIN: u32 = 4;
@@ -77,6 +83,10 @@ pub(crate) struct Tracker {
     /// `None` unless a commit to a database counts as a save.
     #[n(14)]
     pub(crate) commits: Option<Commits>,
+    /// Whether the job resumes by the number in a save's name, which `latest.pt` lacks.
+    #[n(15)]
+    #[cbor(default)]
+    pub(crate) needs_number: bool,
 }
 
 #[derive(Clone, Copy, Debug, Encode, Decode)]
@@ -291,6 +301,14 @@ impl Tracker {
 
     /// Makes a snapshot due of a save that has stayed unfinished, and warns of long waits.
     pub(crate) fn handle_timeouts(&mut self, now_ms: u64) {
+        // A job that saves often restarts the wait below each time.
+        let is_unprotected = self.due.is_none() && self.history.save_count >= UNUSABLE_SAVES_MAX;
+        if is_unprotected && self.newest.defect.iter().any(|(defect, _)| defect == FORMAT_MISMATCH)
+        {
+            let warning =
+                format!("the job's newest save has no snapshot, because {FORMAT_MISMATCH}");
+            self.notes.entry("partial".into()).or_insert(EventKind::Checkpoint.warning(warning));
+        }
         let has_expired = |since_ms: u64| now_ms >= since_ms + SAVE_PAUSE_MS_MAX;
         if let Some(burst) = &self.burst {
             let stays_open =
@@ -379,7 +397,9 @@ impl Tracker {
             Evidence::Unconfirmed
         };
         // A job that has deleted all files of its save may be about to write the next.
-        let path = self.history.resume_path(exists);
+        let has_number =
+            |name: &str| self.needs_number && exists(name) && save_number(name).is_some();
+        let path = self.history.resume_path(has_number).or(self.history.resume_path(exists));
         // TensorFlow loads a prefix, although the format names its index file.
         let is_index = |name: &&str| path.is_some() && name.strip_suffix(".index") == path;
         let path = declared_name.as_deref().filter(|name| !is_index(name)).or(path);
@@ -605,8 +625,7 @@ impl Tracker {
         } else if let Comparison::Lacks(slot) = self.history.compare() {
             Some(format!("it lacks {slot}, which earlier saves had"))
         } else {
-            (checks.declared_names.is_some() && !checks.is_gang)
-                .then(|| "it has no complete checkpoint in the job's checkpoint.format".into())
+            (checks.declared_names.is_some() && !checks.is_gang).then(|| FORMAT_MISMATCH.into())
         };
         let is_save = self.newest.finished_at_ms.is_some();
         self.newest.defect = defect.filter(|_| is_save).map(|defect| (defect, changed_at_ms));
