@@ -38,7 +38,32 @@ fn published_mode_job_file(script: &str) -> String {
     format!("checkpoint: {{ dir: /c, mode: published }}\ncommand: |\n{script}")
 }
 
-/// The manual's two example jobs that count steps: one in the shell, and one in Python.
+/// Counts steps, saves on request, and keeps only its newest checkpoint.
+const PYTHON_JOB: &str = r#"checkpoint: { mode: published, every: 30m }
+command: |
+  #!/usr/bin/env python3
+  import json, os, subprocess, time
+
+  state, older = {"step": 0}, None
+  if os.environ["YARD_RESUME_FROM"]:
+      with open(os.environ["YARD_RESUME_FROM"]) as file:
+          state = json.load(file)
+  while state["step"] < 1000:
+      time.sleep(0.05)
+      state["step"] += 1
+      print("step", state["step"])
+      if os.path.exists(os.environ["YARD_CHECKPOINT_REQUEST"]):
+          path = f"{os.environ['YARD_CHECKPOINT_DIR']}/step-{state['step']}.json"
+          with open(path, "w") as file:
+              json.dump(state, file)
+          report = ["yard", "report", "--checkpoint", path, "--step", str(state["step"])]
+          subprocess.run(report + ["--wait"], check=True)
+          if older:
+              os.remove(older)
+          older = path
+"#;
+
+/// Two jobs that count steps: the manual's example in the shell, and one in Python.
 fn example_job_files() -> [String; 2] {
     let page =
         fs::read_to_string(repository_root().join("docs/checkpoints.md")).expect("the page exists");
@@ -46,7 +71,7 @@ fn example_job_files() -> [String; 2] {
         .into_iter()
         .map(|(_, block)| block)
         .filter(|block| block.contains("--step"));
-    [(); 2].map(|()| job_files.next().expect("the page has two examples"))
+    [job_files.next().expect("the page has an example"), PYTHON_JOB.into()]
 }
 
 /// The steps that an attempt has logged.

@@ -111,6 +111,16 @@ fn repeat_deletions(
         let parents = path.ancestors().skip(1).take(name.matches('/').count());
         parents.filter(|_| modified_ns.is_some()).for_each(|parent| drop(fs::remove_dir(parent)));
     }
+    // The other nodes had not deleted their shards yet. The newest save of each stays.
+    let first_part = parts.iter().filter(|(position, _)| *position == 0);
+    for directory in first_part.flat_map(|(_, part)| &part.deleted_directories) {
+        let mut saved_names = parts.iter().flat_map(|(_, part)| part.history.save.keys());
+        if !saved_names.any(|name| names::below(name, directory).is_some())
+            && let Some(file) = restored.get(&**directory)
+        {
+            let _ = fs::remove_dir_all(&file.path);
+        }
+    }
     restored.retain(|_, file| file.path.symlink_metadata().is_ok());
 }
 

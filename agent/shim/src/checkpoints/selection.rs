@@ -102,6 +102,11 @@ impl Selection {
             deleted: whiteouts.chain(tracker.deleted.clone()).collect(),
             history: tracker.history.clone(),
             node_count: plan.node_count,
+            deleted_directories: if plan.is_reported {
+                Vec::new()
+            } else {
+                tracker.deleted_directories()
+            },
         };
         let database = tracker.saved_database();
         let is_saved =

@@ -243,3 +243,19 @@ fn a_follow_up_that_fails_leaves_no_inherited_file_in_its_outputs() {
         assert_eq!(second.read("out/results/model"), expected);
     }
 }
+
+#[test]
+fn a_restore_omits_the_shards_of_a_save_that_rank_0_had_just_deleted() {
+    let node_at =
+        |position| Node::with_plan(|plan| (plan.position, plan.node_count) = (position, 2));
+    let mut nodes = [0, 1].map(|position| node_at(position).restored_from(&[]));
+    for (rank, node) in nodes.iter_mut().enumerate() {
+        node.save(&[&format!("out/step-1/rank{rank}")], "w");
+        if rank == 0 {
+            fs::remove_dir_all(node.path("out/step-1")).unwrap();
+        }
+        node.save(&[&format!("out/step-2/rank{rank}")], "w");
+    }
+    let restored = node_at(1).restored_from(&[&nodes[1].parts[1], &nodes[0].parts[1]]);
+    assert_eq!(restored.files(), ["out/step-2/rank0", "out/step-2/rank1"]);
+}

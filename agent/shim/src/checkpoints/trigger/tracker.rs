@@ -417,16 +417,15 @@ impl Tracker {
             save_count: self.history.save_count,
             resume_check: self.resume_check,
         });
+        PartSave { sequence: self.sequence, save, deleted_directories: self.deleted_directories() }
+    }
+
+    /// See [`PartSave::deleted_directories`].
+    pub(crate) fn deleted_directories(&self) -> Vec<Box<str>> {
         let is_gone = |directory: &&String| {
             !self.files.keys().any(|name| names::below(name, directory).is_some())
         };
-        let deleted_directories = self
-            .pruned_directories
-            .iter()
-            .filter(is_gone)
-            .map(|name| name.as_str().into())
-            .collect();
-        PartSave { sequence: self.sequence, save, deleted_directories }
+        self.pruned_directories.iter().filter(is_gone).map(|name| name.as_str().into()).collect()
     }
 
     fn burst_at(&mut self, now_ms: u64) -> &mut Burst {
