@@ -223,7 +223,7 @@ fn a_model_outside_the_path_causes_a_warning_with_the_line_to_write() {
     let without_checkpoint = submit(&cluster.home, "", script);
     await_true("the job without checkpoints has a warning", || {
         let logs = cluster.yard(&["logs", &without_checkpoint]).run();
-        logs.stderr.contains("add to the job file: checkpoint: {path: output}")
+        logs.stderr.contains("add to the job file: checkpoint: true")
     });
     let why = await_some("the warning", || {
         Some(cluster.yard(&["why", &job]).run_ok())
