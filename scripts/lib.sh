@@ -175,11 +175,23 @@ cache_bytecode() {
   unset PYTHONDONTWRITEBYTECODE
 }
 
-# need_uv: the installer of Python packages that nodes may have, in target/uv.
+# The version of uv that the scripts use and the packages contain.
+UV_VERSION=0.13.15
+
+# need_uv: the installer of Python packages, in target/uv.
 need_uv() {
   [ -x target/uv/bin/uv ] || {
     /usr/bin/python3 -m venv target/uv
-    target/uv/bin/pip install --quiet uv==0.13.15
+    target/uv/bin/pip install --quiet "uv==$UV_VERSION"
+  }
+}
+
+# need_uv_on_nodes: that program in the system's directories, which the tests' nodes search.
+need_uv_on_nodes() {
+  need_uv
+  [ -x /usr/local/bin/uv ] || [ -x /usr/bin/uv ] || {
+    say "installing uv in /usr/local/bin"
+    as_root install -m 755 target/uv/bin/uv /usr/local/bin/uv
   }
 }
 
@@ -360,7 +372,7 @@ need_test_tools() {
   has_python grpc google.protobuf && command -v grpc_python_plugin >/dev/null ||
     need_packages "the API example" python3-grpcio python3-protobuf protobuf-compiler \
       protobuf-compiler-grpc
-  need_uv
+  need_uv_on_nodes
   need_py_spy
   need_s3
 }

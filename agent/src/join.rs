@@ -257,6 +257,7 @@ async fn load_or_create_request(
         shared_dir: None,
         volume_programs: Vec::new(),
         creates_accounts: false,
+        downloads_programs: false,
     };
     // The machine runs no jobs yet, so there are no job processes to recognize.
     let no_cgroup = None;

@@ -27,7 +27,7 @@
 //! - `checkpoints` reads and writes managed checkpoints (docs/adr/checkpoints.md).
 //! - `bucket` writes and reads the chunks of archives in the cluster's bucket
 //!   (docs/adr/storage.md).
-//! - `py_spy_download` gets the `py-spy` program from a coordinator.
+//! - `program_download` gets the `py-spy` program from a coordinator.
 //! - `pool_images` preloads and checks the images of the node's pool.
 //! - `node_images` connects the image store to the coordinators and to other nodes.
 //! - `peers` connects the shims of a gang across nodes (docs/adr/launch.md), passes code, image
@@ -69,7 +69,7 @@ mod node_images;
 mod output_verifier;
 mod peers;
 mod pool_images;
-mod py_spy_download;
+mod program_download;
 pub mod service;
 mod session;
 pub mod setup;

@@ -10,10 +10,10 @@ pub use yard_common::limits::*;
 pub fn standby_shim_count() -> usize {
     if std::thread::available_parallelism().is_ok_and(|cpus| cpus.get() == 1) { 1 } else { 4 }
 }
-/// The size of the largest `py-spy` program that a node accepts from a coordinator.
-pub const PY_SPY_BYTES_MAX: usize = 128 * 1024 * 1024;
-/// How long the download of `py-spy` from one coordinator may take, in milliseconds.
-pub const PY_SPY_DOWNLOAD_TIMEOUT_MS: u64 = 5 * 60 * 1_000;
+/// The size of the largest program that a node accepts from a coordinator.
+pub const PROGRAM_BYTES_MAX: usize = 128 * 1024 * 1024;
+/// How long the download of a program from one coordinator may take, in milliseconds.
+pub const PROGRAM_DOWNLOAD_TIMEOUT_MS: u64 = 5 * 60 * 1_000;
 /// The capacity of the driver's request queue; senders wait when it is full.
 pub const DRIVER_QUEUE_LEN_MAX: usize = 64;
 /// Entries of the setting `root_logins`: privileged accounts that jobs may run as.

@@ -314,7 +314,7 @@ pub fn run(options: Options) -> BoxFuture<'static, Result<(), ServiceError>> {
             // A node that runs the coordinators' setup scripts may also download programs from
             // them.
             let trusts_coordinators = options.setup.is_allowed;
-            let py_spy_download = tokio::spawn(crate::py_spy_download::ensure_installed(
+            let py_spy_download = tokio::spawn(crate::program_download::ensure_py_spy(
                 Arc::clone(&agent.session.cluster),
                 options.yard_executable.clone(),
                 trusts_coordinators,

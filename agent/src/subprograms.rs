@@ -63,6 +63,9 @@ fn run(subprogram: Subprogram) -> ExitCode {
         Subprogram::Pack { account, directory } => code::pack_main(&account, directory),
         Subprogram::PmixServer { library } => pmix::main(&library),
         Subprogram::PrefetchPackages { directory } => shim::prefetch_packages_main(&directory),
+        Subprogram::PythonCopy { environment, files } => {
+            packages::python_copy_main(&environment, &files)
+        }
         Subprogram::PythonPackages => packages::python_packages_main(),
         Subprogram::RestoreSnapshot { shim_dir, account } => {
             checkpoints::program::restore_snapshot(&shim_dir, account)

@@ -103,6 +103,7 @@ pub fn compile(spec: &JobSpec, context: &CompileContext<'_>) -> CompiledJob {
         shared_storage_marker: names_shared_storage(spec).then_some(true),
         pinned_data: pinned_data(spec),
         protection_marker: None,
+        retried_job: None,
         retention: Retention::of(spec, &main_shape),
         chained_outputs_marker: can_chain_outputs(spec).then_some(true),
         owner_secrets: None,

@@ -95,7 +95,8 @@ levels! { replay {
         control stream is broken. A job fails if a part of its command, a write or a scored item \
         does. A retry of an array has all of its tasks. Named data. Attempts free their resources \
         while their outputs are copied, and a job with stored files stays until it is removed. A \
-        job whose checkpoints do not load fails instead of starting over.",
+        job whose checkpoints do not load fails instead of starting over. All nodes of a job get \
+        the same Python packages.",
 }
 
 /// The highest feature level that this version supports.

@@ -294,6 +294,8 @@ pub const CORDON_DOUBLINGS_MAX: u32 = 6;
 /// Image digests that a job remembers. One is added whenever an attempt resolves the image's tag to
 /// a new digest.
 pub const IMAGE_PINS_MAX: usize = 16;
+/// The size of the list of a job's Python packages, which allows about a thousand.
+pub const PACKAGE_PINS_BYTES_MAX: usize = 32 * 1024;
 
 // --- Notices ---------------------------------------------------------------------------------
 

@@ -27,6 +27,12 @@ pub const METRICS_SOCKET: &str = "metrics";
 pub const STEP_SOCKET: &str = "step.sock";
 /// The socket on which the agent pulls the images of job steps for the shim.
 pub const STEP_IMAGE_SOCKET: &str = "step-image.sock";
+/// The socket on which the agent exchanges the pins of the job's Python packages.
+pub const PACKAGE_PINS_SOCKET: &str = "pins.sock";
+/// The directory with the attempt's own layer of its Python environment.
+pub const PYTHON_OVERLAY_DIR: &str = "python";
+/// The directory with programs that fail in place of those of a missing virtual environment.
+pub const MISSING_PYTHON_DIR: &str = "missing-python";
 /// The socket on which a batch worker receives its work.
 pub const WORK_SOCKET: &str = "work.sock";
 /// The socket on which the agent stores and fetches the data of a batch worker.

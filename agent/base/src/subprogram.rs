@@ -66,6 +66,8 @@ pub enum Subprogram {
     PmixServer { library: PathBuf },
     /// Installs the packages of the assignment in a spare's `directory`.
     PrefetchPackages { directory: PathBuf },
+    /// Completes the directory `files` to a copy of a Python `environment`.
+    PythonCopy { environment: PathBuf, files: PathBuf },
     /// Creates a job's Python environment, or finds it in the cache.
     PythonPackages,
     /// Restores `checkpoint.path`. With an `account`, the process starts as root.
@@ -140,6 +142,9 @@ impl Subprogram {
             Self::Pack { account, directory } => line(&[&"pack", account], directory),
             Self::PmixServer { library } => line(&[&"pmix-server", library], NONE),
             Self::PrefetchPackages { directory } => line(&[&"prefetch-packages", directory], NONE),
+            Self::PythonCopy { environment, files } => {
+                line(&[&"python-copy", environment, files], NONE)
+            }
             Self::PythonPackages => line(&[&"python-packages"], NONE),
             Self::RestoreSnapshot { shim_dir, account } => {
                 line(&[&"checkpoint-files", &"restore", shim_dir], account)
@@ -211,6 +216,7 @@ impl Subprogram {
             }
             ["pmix-server", _] => Self::PmixServer { library: path(1) },
             ["prefetch-packages", _] => Self::PrefetchPackages { directory: path(1) },
+            ["python-copy", _, _] => Self::PythonCopy { environment: path(1), files: path(2) },
             ["python-packages"] => Self::PythonPackages,
             ["read-metrics", "baseline"] => Self::SaveMetricBaseline,
             ["read-metrics", "follow"] => Self::FollowMetrics,

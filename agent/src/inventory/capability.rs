@@ -38,9 +38,10 @@ static CAN_MOUNT: LazyLock<bool> = LazyLock::new(can_create_job_mount_namespace)
 
 /// Detects the built-in capabilities, the one for secrets, and those that depend on programs in
 /// `job_search_path`, the `PATH` of jobs. Returns them together with `extra_capabilities`, sorted
-/// by name.
+/// by name. `shipped_uv` is the path of the uv that is next to `yard`, or will be.
 pub(super) fn detect(
     job_search_path: &str,
+    shipped_uv: Option<String>,
     extra_capabilities: Vec<Capability>,
 ) -> Box<[Capability]> {
     let built_in_capabilities = ALWAYS_REPORTED.into_iter().map(|name| Capability {
@@ -61,7 +62,7 @@ pub(super) fn detect(
     });
     let package_capabilities = packages::capabilities(|name| {
         let (_, program_path) = program_paths.iter().find(|(program, _)| *program == name)?;
-        program_path.clone()
+        program_path.clone().or(shipped_uv.clone().filter(|_| name == "uv"))
     });
     let mut capabilities: Vec<Capability> = launcher_capabilities
         .chain(built_in_capabilities)
@@ -233,12 +234,12 @@ mod tests {
     fn launcher_programs_are_reported_as_found_or_missing() {
         let tools_dir = tempfile::tempdir().unwrap();
         let job_search_path = format!("/nowhere:{}", tools_dir.path().display());
-        let without_mpirun = detect(&job_search_path, Vec::new());
+        let without_mpirun = detect(&job_search_path, None, Vec::new());
         assert!(without_mpirun.iter().any(|capability| {
             capability.unavailable_reason.as_ref().is_some_and(|reason| reason.contains("mpirun"))
         }));
         std::os::unix::fs::symlink("/bin/sh", tools_dir.path().join("mpirun")).unwrap();
-        let with_mpirun = detect(&job_search_path, vec![gang_capability(&Ok(7_101))]);
+        let with_mpirun = detect(&job_search_path, None, vec![gang_capability(&Ok(7_101))]);
         assert_eq!(check_capabilities(&with_mpirun, yard_core::feature::FEATURE_LEVEL_MIN), Ok(()));
         let is_built_in = |name: &str| ALWAYS_REPORTED.contains(&name);
         let built_in = with_mpirun.iter().filter(|capability| is_built_in(&capability.name));

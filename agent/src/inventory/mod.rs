@@ -69,6 +69,8 @@ pub struct Options {
     pub volume_programs: Vec<(String, String)>,
     /// Whether the agent creates the Unix accounts that jobs need.
     pub creates_accounts: bool,
+    /// Whether the agent downloads uv from a coordinator when a job needs it.
+    pub downloads_programs: bool,
 }
 
 /// The result of a scan of the node.
@@ -159,6 +161,9 @@ pub fn collect(
     }
     extra_capabilities.extend(options.shared_dir.as_deref().map(capability::shared_dir_capability));
     extra_capabilities.extend(options.creates_accounts.then(capability::accounts_capability));
+    let shipped_uv = options.yard_executable.as_ref().map(|path| path.with_file_name("uv"));
+    let shipped_uv = shipped_uv.filter(|path| options.downloads_programs || path.is_file());
+    let shipped_uv = shipped_uv.map(|path| path.display().to_string());
     let inventory = Inventory {
         boot_id,
         amounts,
@@ -171,7 +176,11 @@ pub fn collect(
         setup: None,
         path_results: None,
         evacuation: None,
-        capabilities: Some(capability::detect(&options.job_search_path, extra_capabilities)),
+        capabilities: Some(capability::detect(
+            &options.job_search_path,
+            shipped_uv,
+            extra_capabilities,
+        )),
     };
     let kernel_release = System::kernel_version().unwrap_or_default();
     Ok(NodeScan {
@@ -246,6 +255,7 @@ mod tests {
             shared_dir: None,
             volume_programs: Vec::new(),
             creates_accounts: false,
+            downloads_programs: false,
         };
         let devices = gpu::fake_devices(2, "n1");
         let scan = collect(&options, &CgroupSupport::none(), devices, &[]).unwrap();

@@ -325,6 +325,7 @@ impl Options {
             shared_dir: self.shared_dir.clone(),
             volume_programs: self.volume_programs.clone(),
             creates_accounts: self.accounts.should_create_accounts,
+            downloads_programs: self.setup.is_allowed,
         }
     }
 

@@ -201,7 +201,7 @@ impl AgentDaemon {
         startup.spawn_path_checks(&session, &options, status_channels.path_results);
         startup.spawn_setup(&session, &options, setup_state, setup_status_tx);
         startup.spawn_peers(&session, gang_assignment_rx);
-        startup.spawn_staging(&session, stage_rx);
+        startup.spawn_staging(&session, &options, stage_rx);
         startup.spawn_volume_watcher(&session);
         let stop = startup.tasks.stop_token();
         startup.spawn_fallible("control stream", control::run(session.clone(), stop.clone()));
@@ -583,6 +583,7 @@ impl Startup {
     fn spawn_staging(
         &mut self,
         session: &Arc<SessionState>,
+        options: &Options,
         stage_rx: mpsc::Receiver<StageRequest>,
     ) {
         let context = Arc::new(staging::StageContext {
@@ -598,7 +599,8 @@ impl Startup {
             volumes: session.volume_mounter.clone(),
             file_server: session.file_server.clone(),
             batch_servers: staging::BatchServers::adopt(session.clone()),
-            step_image_servers: staging::StepImageServers::default(),
+            servers: staging::Servers::default(),
+            program_download_lock: options.setup.is_allowed.then(Default::default),
             session: session.clone(),
         });
         let spare_rx = session.spare_assignments.subscribe();

@@ -22,10 +22,12 @@ mod inputs;
 mod interrupted_checkpoint;
 mod mounts;
 mod outputs;
+mod package_pins;
 pub(crate) mod prefetch;
 mod progress;
 mod run;
 mod secrets;
+mod servers;
 mod step_images;
 mod unpreserved_model;
 mod unsaved_files;
@@ -33,7 +35,7 @@ mod user_outputs;
 
 pub(crate) use batch::BatchServers;
 pub(crate) use run::run;
-pub(crate) use step_images::StepImageServers;
+pub(crate) use servers::Servers;
 
 use crate::accounts::AccountCreator;
 use crate::checkpoints::NodeCheckpoints;
@@ -65,6 +67,7 @@ pub(crate) static STAGES: &[&dyn Stage] = &[
     &mounts::MountsStage,
     &image::ImageStage,
     &code::CodeStage,
+    &package_pins::PackagePinsStage,
     &inputs::InputsStage,
     &batch::BatchStage,
     &step_images::StepImageStage,
@@ -108,12 +111,15 @@ pub(crate) struct StageContext {
     pub(crate) volumes: Arc<VolumeMounter>,
     pub(crate) file_server: Arc<FileServer>,
     pub(crate) batch_servers: BatchServers,
-    pub(crate) step_image_servers: StepImageServers,
+    pub(crate) servers: Servers,
+    /// Held while uv is downloaded; `None` if this node accepts no programs from coordinators.
+    pub(crate) program_download_lock: Option<tokio::sync::Mutex<()>>,
     /// For the uploads of outputs.
     pub(crate) session: Arc<SessionState>,
 }
 
 /// The assignment that a stage works on.
+#[derive(Clone)]
 pub(crate) struct StagedAssignment {
     /// The data with which the shim is started. It is unrelated to a job's `inputs`.
     pub(crate) shim_input: ShimInput,

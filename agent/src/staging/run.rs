@@ -42,9 +42,7 @@ pub(crate) async fn run(
     mut request_rx: mpsc::Receiver<StageRequest>,
     stop: CancellationToken,
 ) {
-    // Shims request the images of job steps from servers in the agent, one per assignment. Restart
-    // the servers that the previous agent process ran.
-    super::step_images::adopt_servers(&context);
+    super::servers::adopt(&context);
     let paths = context.paths.clone();
     let agent_executable = context.agent_executable.clone();
     let mut runner = StageRunner {
@@ -77,7 +75,7 @@ pub(crate) async fn run(
         }
     }
     runner.tokio_tasks.shutdown().await;
-    runner.context.step_image_servers.stop();
+    runner.context.servers.stop();
 }
 
 struct StageRunner {

@@ -6,40 +6,26 @@
 //! access to images than it would by naming that image in its job file.
 
 use super::image::{PulledFor, look_up_account, pull_image};
-use super::{Stage, StageContext, StageFuture, StagedAssignment};
+use super::servers::Service;
+use super::{Stage, StageFuture, StagedAssignment};
 use crate::driver::StartFailure;
 use crate::node_images::fetch_cluster_credentials;
-use parking_lot::{Mutex, MutexGuard};
-use std::collections::BTreeMap;
-use std::fs::{self, File, Permissions};
 use std::io;
-use std::os::unix::fs::PermissionsExt;
-use std::sync::Arc;
-use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::{UnixListener, UnixStream};
-use tokio::task::JoinSet;
-use tokio_util::task::AbortOnDropHandle;
-use yard_agent_base::paths::parse_assignment_tag;
+use tokio::net::UnixStream;
 use yard_agent_base::shim_dir::STEP_IMAGE_SOCKET;
-use yard_agent_base::wire::{encode_frame, read_message_async, short_socket_path};
+use yard_agent_base::wire::{encode_frame, read_message_async};
 use yard_agent_images::root::StagedImage;
-use yard_common::cause::PrepareStep;
 use yard_common::image::Reference;
 use yard_common::limits::SHIM_MESSAGE_BYTES_MAX;
-use yard_core::agent::AssignmentId;
 use yard_core::launch::{ImageSpec, LaunchSpec, RegistryCredentialSource};
 
-/// The delay after a connection could not be accepted, as when the agent has no free descriptor.
-const ACCEPT_RETRY_DELAY: Duration = Duration::from_secs(1);
+pub(super) const SERVICE: Service = Service {
+    socket: STEP_IMAGE_SOCKET,
+    handle_request: |staged, stream| Box::pin(handle_request(staged, stream)),
+};
 
 pub(super) struct StepImageStage;
-
-/// The servers for the assignments with steps on this node.
-#[derive(Default)]
-pub(crate) struct StepImageServers {
-    tokio_tasks: Mutex<BTreeMap<AssignmentId, AbortOnDropHandle<()>>>,
-}
 
 impl Stage for StepImageStage {
     fn name(&self) -> &'static str {
@@ -54,76 +40,18 @@ impl Stage for StepImageStage {
         &'a self,
         staged: &'a StagedAssignment,
     ) -> StageFuture<'a, Result<(), StartFailure>> {
-        Box::pin(async move { start_server(&staged.context, staged.shim_input.id) })
+        Box::pin(async move { SERVICE.start(staged) })
     }
 
     fn release<'a>(&'a self, staged: &'a StagedAssignment) -> StageFuture<'a, ()> {
-        Box::pin(async move {
-            staged.context.step_image_servers.lock_tokio_tasks().remove(&staged.shim_input.id);
-        })
+        Box::pin(async move { SERVICE.stop(staged) })
     }
 }
 
-impl StepImageServers {
-    /// Stops all servers. That breaks a reference cycle: each server holds the [`StageContext`],
-    /// which owns this struct.
-    pub(super) fn stop(&self) {
-        self.lock_tokio_tasks().clear();
-    }
-
-    fn lock_tokio_tasks(&self) -> MutexGuard<'_, BTreeMap<AssignmentId, AbortOnDropHandle<()>>> {
-        self.tokio_tasks.lock()
-    }
-}
-
-/// Starts a server for each assignment in whose directory an earlier agent process left a socket.
-pub(super) fn adopt_servers(context: &Arc<StageContext>) {
-    let shim_dirs = fs::read_dir(context.paths.shim_dirs_root()).into_iter().flatten().flatten();
-    for entry in shim_dirs.filter(|entry| entry.path().join(STEP_IMAGE_SOCKET).exists()) {
-        if let Some(id) = entry.file_name().to_str().and_then(parse_assignment_tag)
-            && let Err(StartFailure { reason, .. }) = start_server(context, id)
-        {
-            tracing::warn!(assignment = %id, reason, "cannot serve the images of steps");
-        }
-    }
-}
-
-fn start_server(context: &Arc<StageContext>, id: AssignmentId) -> Result<(), StartFailure> {
-    let staged = super::run::load_assignment(context, id)?;
-    let listen = || -> io::Result<UnixListener> {
-        let socket = staged.shim_dir.join(STEP_IMAGE_SOCKET);
-        let _ = fs::remove_file(&socket);
-        let directory = File::open(&staged.shim_dir)?;
-        let listener = UnixListener::bind(short_socket_path(&directory, STEP_IMAGE_SOCKET))?;
-        fs::set_permissions(&socket, Permissions::from_mode(0o600))?;
-        Ok(listener)
-    };
-    // This failure is not the job's fault. Nothing is mounted here, but `PrepareStep::Mount` is
-    // used because its failures do not blame the job.
-    let listener = listen().map_err(|error| StartFailure {
-        step: PrepareStep::Mount,
-        reason: format!("cannot listen for the images of steps: {error}"),
-    })?;
-    let server = AbortOnDropHandle::new(tokio::spawn(serve(Arc::new(staged), listener)));
-    context.step_image_servers.lock_tokio_tasks().insert(id, server);
-    Ok(())
-}
-
-async fn serve(staged: Arc<StagedAssignment>, listener: UnixListener) {
-    let mut requests = JoinSet::new();
-    loop {
-        match listener.accept().await {
-            Ok((stream, _)) => drop(requests.spawn(handle_request(staged.clone(), stream))),
-            Err(_) => tokio::time::sleep(ACCEPT_RETRY_DELAY).await,
-        }
-        while requests.try_join_next().is_some() {}
-    }
-}
-
-async fn handle_request(staged: Arc<StagedAssignment>, mut stream: UnixStream) -> io::Result<()> {
+async fn handle_request(staged: &StagedAssignment, mut stream: UnixStream) -> io::Result<()> {
     let image = read_message_async(&mut stream, SHIM_MESSAGE_BYTES_MAX).await?;
     let reply = tokio::select! {
-        reply = pull(&staged, image) => reply,
+        reply = pull(staged, image) => reply,
         // The shim disconnects when the step is canceled.
         _ = stream.read_u8() => return Ok(()),
     };

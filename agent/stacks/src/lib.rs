@@ -38,7 +38,9 @@ mod tests;
 mod unwind;
 mod wait;
 
-pub use py_spy::{PY_SPY_INSTALL_HINT, PY_SPY_NAME, find_py_spy, py_spy_path_env_var};
+pub use py_spy::{
+    PY_SPY_INSTALL_HINT, PY_SPY_NAME, find_companion, find_py_spy, py_spy_path_env_var,
+};
 pub use ranks::EXEC_SESSION_VARIABLE;
 pub use sampler::main;
 

@@ -74,11 +74,17 @@ struct DumpedFrame {
 /// on the agent's `PATH`.
 #[must_use]
 pub fn find_py_spy() -> Option<PathBuf> {
+    find_companion(PY_SPY_NAME)
+}
+
+/// Like [`find_py_spy`], for any program that is shipped with `yard`.
+#[must_use]
+pub fn find_companion(name: &str) -> Option<PathBuf> {
     let own_directory = std::env::current_exe().ok().and_then(|path| Some(path.parent()?.into()));
     let search_path = py_spy_path_env_var().map(|(_, path)| path).unwrap_or_default();
     let directories = own_directory.into_iter().chain(std::env::split_paths(&search_path));
     let directories = directories.filter(|path| path.is_absolute());
-    directories.map(|directory| directory.join(PY_SPY_NAME)).find(|path| is_elf_executable(path))
+    directories.map(|directory| directory.join(name)).find(|path| is_elf_executable(path))
 }
 
 /// The name and value of an environment variable that holds this process's search path. With it, a

@@ -656,11 +656,27 @@ impl AgentService for FakeCoordinator {
         Err(Status::unimplemented("no test has an image"))
     }
 
+    async fn pin_packages(
+        &self,
+        _: Request<yard_proto::internal::PinPackagesRequest>,
+    ) -> Result<Response<yard_proto::internal::PinPackagesResponse>, Status> {
+        Err(Status::unimplemented("no test has packages"))
+    }
+
+    type FetchUvStream = Self::FetchTreeStream;
+
+    async fn fetch_uv(
+        &self,
+        request: Request<yard_proto::internal::FetchProgramRequest>,
+    ) -> Result<Response<Self::FetchUvStream>, Status> {
+        self.fetch_py_spy(request).await
+    }
+
     type FetchPySpyStream = Self::FetchTreeStream;
 
     async fn fetch_py_spy(
         &self,
-        _: Request<yard_proto::internal::FetchPySpyRequest>,
+        _: Request<yard_proto::internal::FetchProgramRequest>,
     ) -> Result<Response<Self::FetchPySpyStream>, Status> {
         Err(Status::unimplemented("no test needs this call"))
     }

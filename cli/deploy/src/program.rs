@@ -12,7 +12,8 @@ use std::process::{Command, Stdio};
 use yard_runtime::digest::{self, Sha256};
 
 const PROGRAM_NAME: &str = "yard";
-const PY_SPY_NAME: &str = "py-spy";
+/// The programs that are shipped with it.
+const COMPANION_NAMES: [&str; 2] = ["py-spy", "uv"];
 const ELF_MAGIC: &[u8] = b"\x7fELF";
 /// The size limit of an unpacked file. Even an unoptimized build of `yard` is below it.
 const UNPACKED_BYTES_MAX: u64 = 2 << 30;
@@ -31,9 +32,8 @@ pub(crate) struct Program {
     /// The digest, as `sha256sum` prints it.
     pub(crate) sha256: String,
     pub(crate) size_bytes: u64,
-    /// A `py-spy` for the same architecture.
-    pub(crate) py_spy: Option<PathBuf>,
-    pub(crate) py_spy_sha256: Option<String>,
+    /// The name, the path and the SHA-256 of each companion for the same architecture.
+    pub(crate) companions: Vec<(&'static str, PathBuf, String)>,
 }
 
 impl Program {
@@ -59,16 +59,19 @@ fn read_program(source: &Path, unpack_dir: &Path) -> io::Result<Program> {
         _ => source.to_path_buf(),
     };
     let ElfRequirements { architecture, glibc } = read_elf(&path)?;
-    let py_spy = py_spy_candidates(&path, source).into_iter().find(|candidate| {
-        read_elf(candidate).is_ok_and(|py_spy| py_spy.architecture == architecture)
-    });
+    let mut companions = Vec::new();
+    for name in COMPANION_NAMES {
+        let is_usable = |it: &PathBuf| read_elf(it).is_ok_and(|it| it.architecture == architecture);
+        if let Some(found) = companion_candidates(name, &path, source).into_iter().find(is_usable) {
+            companions.push((name, found.clone(), sha256(&found)?));
+        }
+    }
     Ok(Program {
         architecture: architecture.to_string(),
         glibc,
         sha256: sha256(&path)?,
         size_bytes: fs::metadata(&path)?.len(),
-        py_spy_sha256: py_spy.as_deref().map(sha256).transpose()?,
-        py_spy,
+        companions,
         path,
     })
 }
@@ -139,18 +142,18 @@ pub(crate) fn parse_glibc_version(text: &str) -> Option<(u32, u32)> {
     Some((numbers.next()?.parse().ok()?, numbers.next()?.parse().ok()?))
 }
 
-/// The paths at which `py-spy` may be, best first: next to the program, next to `source`, and, if
-/// the program is the running one, on `PATH`. `source` is the program, or the archive that
+/// The paths at which a companion may be, best first: next to the program, next to `source`, and,
+/// if the program is the running one, on `PATH`. `source` is the program, or the archive that
 /// contained it.
-fn py_spy_candidates(program: &Path, source: &Path) -> Vec<PathBuf> {
+fn companion_candidates(name: &str, program: &Path, source: &Path) -> Vec<PathBuf> {
     let resolved = program.canonicalize().ok();
     let neighbors = resolved.as_deref().into_iter().chain([program, source]);
-    let mut candidates = Vec::from_iter(neighbors.map(|path| path.with_file_name(PY_SPY_NAME)));
+    let mut candidates = Vec::from_iter(neighbors.map(|path| path.with_file_name(name)));
     let running = std::env::current_exe().and_then(|path| path.canonicalize()).ok();
     if resolved.is_some() && resolved == running {
         let search_path = std::env::var_os("PATH").unwrap_or_default();
         let directories = std::env::split_paths(&search_path).filter(|path| path.is_absolute());
-        candidates.extend(directories.map(|directory| directory.join(PY_SPY_NAME)));
+        candidates.extend(directories.map(|directory| directory.join(name)));
     }
     candidates
 }
@@ -160,13 +163,13 @@ fn new_directory(parent: &Path) -> io::Result<PathBuf> {
     Ok(tempfile::tempdir_in(parent)?.keep())
 }
 
-/// Unpacks only `yard` and `py-spy`, so the paths in the archive never decide where a file goes.
+/// Unpacks only known programs, so the paths in the archive never decide where a file goes.
 fn unpack_archive(archive: &Path, directory: &Path) -> io::Result<PathBuf> {
     let mut archive = tar::Archive::new(flate2::read::GzDecoder::new(File::open(archive)?));
     for entry in archive.entries()? {
         let mut entry = entry?;
         let entry_path = entry.path()?.into_owned();
-        let mut names = [PROGRAM_NAME, PY_SPY_NAME].into_iter();
+        let mut names = [PROGRAM_NAME].into_iter().chain(COMPANION_NAMES);
         let Some(name) = names.find(|name| entry_path.ends_with(name)) else { continue };
         // The completion script for bash is also named `yard`.
         if read_magic(&mut entry)? == ELF_MAGIC {

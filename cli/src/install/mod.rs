@@ -13,12 +13,13 @@
 //! | `provider`, `portal` | the installation of each of these services |
 //! | `metadata` | the firewall rule that protects the cloud identity of a provider's host |
 //! | `bucket_socket` | the socket that gives a coordinator credentials for only its bucket |
-//! | `py_spy` | the copy of `py-spy` next to the program |
+//! | `companions` | the copies of `py-spy` and `uv` next to the program |
 //! | `systemd` | calls of `systemctl` |
 //! | `remove` | the `uninstall` commands |
 
 pub(crate) mod account;
 mod bucket_socket;
+mod companions;
 mod layout;
 mod metadata;
 mod mounts;
@@ -26,7 +27,6 @@ pub(crate) mod package;
 mod plan;
 mod portal;
 mod provider;
-mod py_spy;
 mod remove;
 mod service;
 mod systemd;
@@ -290,7 +290,7 @@ fn apply_or_print_steps(
     Ok(is_this_machine.then_some(has_changed))
 }
 
-/// Applies the steps, and installs `py-spy` if the daemon needs it. Then starts the daemon if
+/// Applies the steps, and installs the companions that the daemon needs. Then starts the daemon if
 /// `--start` is given, or prints the next command. `has_identity` is whether the daemon has the
 /// credentials that it needs to start.
 fn install(
@@ -301,19 +301,19 @@ fn install(
     mut steps: Vec<Step>,
     has_identity: bool,
 ) -> Result<u8, Failure> {
-    // Agents run `py-spy`. Coordinators need it too, because an agent without `py-spy` downloads it
-    // from a coordinator.
-    match (yard_agent_stacks::find_py_spy(), daemon) {
-        // The package includes `py-spy`.
-        _ if layout == Layout::Package => {}
-        (Some(source), Daemon::Agent | Daemon::Coordinator) => {
-            steps.extend(py_spy::steps(&args.root, layout.program(), source)?);
+    // Agents run these programs, and download missing ones from a coordinator. The package has
+    // both.
+    let needs_companions =
+        layout != Layout::Package && matches!(daemon, Daemon::Agent | Daemon::Coordinator);
+    for (name, consequence) in companions::PROGRAMS.into_iter().filter(|_| needs_companions) {
+        match yard_agent_stacks::find_companion(name) {
+            Some(source) => steps.extend(companions::steps(&args.root, layout.program(), source)?),
+            None if daemon == Daemon::Coordinator => print_message(&format!(
+                "note: {name} is not installed, so nodes without it {consequence}; run `pip \
+                 install {name}`, and this command again"
+            )),
+            None => {}
         }
-        (None, Daemon::Coordinator) => print_message(
-            "note: py-spy is not installed, so nodes without it show no Python stacks; run `pip \
-             install py-spy`, and this command again",
-        ),
-        (None, Daemon::Agent) | (_, Daemon::Provider | Daemon::Portal) => {}
     }
     let Some(has_changed) = apply_or_print_steps(args, layout, paths, steps)? else { return Ok(0) };
     if daemon == Daemon::Coordinator {

@@ -62,6 +62,7 @@ pub mod metrics;
 #[doc(hidden)]
 pub mod money;
 mod notice;
+mod package_list;
 #[doc(hidden)]
 pub mod pages;
 mod parameter_advice;

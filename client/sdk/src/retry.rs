@@ -348,8 +348,15 @@ async fn submit_retry(
         None => request_id_to_bytes(new_request_id()),
     };
     let workspace = original_job.workspace.clone();
-    let request =
-        v1::SubmitRequest { request_id, workspace, spec, format, code, ..Default::default() };
+    let request = v1::SubmitRequest {
+        request_id,
+        workspace,
+        spec,
+        format,
+        code,
+        retried_job_id: original_job.id,
+        ..Default::default()
+    };
     let response = match crate::code::submit(cluster, request, new_bundle).await {
         Ok(response) => response,
         Err(error) if new_bundle.is_some() => return Err(error),

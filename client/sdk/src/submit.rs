@@ -13,8 +13,8 @@ use std::path::{Component, Path, PathBuf};
 use std::sync::Arc;
 use yard_client::new_request_id;
 use yard_common::Diagnostic;
+use yard_common::spec::JobSpec;
 use yard_common::spec::storage::Output;
-use yard_common::spec::{JobSpec, closest_match};
 use yard_present::view;
 use yard_proto::convert::request_id_to_bytes;
 use yard_proto::v1;
@@ -114,7 +114,7 @@ fn build_code_bundle(prepared: &PreparedJob) -> Result<Option<Arc<CodeBundle>>, 
         None if generated_files.is_empty() => return Ok(None),
         None => code::build_bundle(PathBuf::new(), Vec::new(), generated_files)?,
     };
-    check_python_package_list(&prepared.spec, &bundle)?;
+    crate::package_list::check(&prepared.spec, &bundle)?;
     bundle.warnings.extend(stale_output_warnings(&prepared.spec, &bundle));
     Ok(Some(Arc::new(bundle)))
 }
@@ -163,36 +163,6 @@ pub async fn send_request(
         crate::files::data::check_access(cluster, /* workspace */ "").await?;
     }
     code::submit(cluster, build_request(prepared, dry_run), bundle).await
-}
-
-/// Checks that the job's Python package list is uploaded, so that the job does not fail on its
-/// nodes instead.
-///
-/// # Errors
-/// If the package list is not in the upload.
-pub fn check_python_package_list(spec: &JobSpec, bundle: &CodeBundle) -> Result<(), Error> {
-    let Some(file) = spec.python.as_ref().map(|python| &python.file) else { return Ok(()) };
-    let file = file.as_str().trim_start_matches("./");
-    let entries = bundle.manifest.entries().iter();
-    let uploaded_paths: Vec<&str> =
-        entries.filter_map(|entry| std::str::from_utf8(&entry.path).ok()).collect();
-    if uploaded_paths.contains(&file) {
-        return Ok(());
-    }
-    let most_similar_path = closest_match(file, uploaded_paths.into_iter());
-    let fix = match most_similar_path {
-        _ if bundle.root.join(file).exists() => {
-            format!("an ignore file excludes it: add the line !/{file} to .yardignore")
-        }
-        _ if file.starts_with(|c: char| c.is_ascii_digit()) => {
-            "give a package list, such as requirements.txt; set the version in \
-             .python-version"
-                .into()
-        }
-        Some(similar_path) => format!("did you mean {similar_path}?"),
-        None => format!("the file must be below {}", bundle.root.display()),
-    };
-    Err(Error::invalid(format!("python: {file} is not among the uploaded files"), fix))
 }
 
 fn build_request(prepared: &PreparedJob, dry_run: bool) -> v1::SubmitRequest {

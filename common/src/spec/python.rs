@@ -12,6 +12,7 @@ use super::walk::{
 use crate::ErrorCode;
 use crate::limits::NAME_BYTES_MAX;
 use minicbor::{Decode, Encode};
+use std::path::{Path, PathBuf};
 
 // `manual`: `SpecValue` is implemented by hand below. `check`: `check_python` validates
 // combinations of fields.
@@ -108,6 +109,48 @@ impl Python {
         };
         (options != PythonOptions::default() || self.build_isolation.is_some()).then_some(options)
     }
+}
+
+/// How to convert the package file of a tool that nodes do not run, given its name.
+#[must_use]
+pub fn conversion_of(file_name: &str) -> Option<&'static str> {
+    Some(match file_name {
+        "poetry.lock" => {
+            "run `uvx --with poetry-plugin-export poetry export --without-hashes --all-groups -o \
+             requirements.txt`, and name that file; add the line `-e .` if the job imports the \
+             project"
+        }
+        "pdm.lock" => {
+            "run `pdm export --no-hashes -o requirements.txt`, and name that file; add the line \
+             `-e .` if the job imports the project"
+        }
+        "Pipfile" | "Pipfile.lock" => {
+            "run `pipenv requirements > requirements.txt`, and name that file"
+        }
+        "pixi.toml" | "pixi.lock" => {
+            "run `pixi workspace export conda-environment --from-lock-file environment.yml`, and \
+             name that file"
+        }
+        "conda-lock.yml" | "conda list" => {
+            "run `conda env export > environment.yml` in the installed environment, and name that \
+             file"
+        }
+        _ => return None,
+    })
+}
+
+/// The path and the text of the `uv.lock` that uv obeys in the directory `project`: its own, or
+/// that of a workspace of which it is a member. `read` returns the text of a file, if that exists.
+pub fn find_uv_lock(
+    project: &Path,
+    read: impl Fn(&Path) -> Option<String>,
+) -> Option<(PathBuf, String)> {
+    let read_in = |directory| Some((directory, read(&Path::join(directory, "uv.lock"))?));
+    let (directory, text) = project.ancestors().find_map(read_in)?;
+    let member = project.strip_prefix(directory).ok()?.to_str()?;
+    let has_source = |kind: &&str| text.contains(&format!("source = {{ {kind} = \"{member}\" }}"));
+    let applies = member.is_empty() || ["editable", "virtual"].iter().any(has_source);
+    applies.then(|| (directory.join("uv.lock"), text))
 }
 
 /// Parses the YAML of a conda environment file.

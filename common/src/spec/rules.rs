@@ -26,13 +26,6 @@ use crate::ErrorCode;
 use crate::gpu::GpuQuantity;
 use crate::limits::{ANNOTATIONS_BYTES_MAX, GANG_NODES_MAX};
 
-/// Package files of tools other than pip and uv, each with the fix to suggest.
-const UNSUPPORTED_PACKAGE_FILES: [(&str, &str); 3] = [
-    ("poetry.lock", "use pyproject.toml, or the output of `poetry export -o requirements.txt`"),
-    ("Pipfile", "use the output of `pipenv requirements > requirements.txt`"),
-    ("Pipfile.lock", "use the output of `pipenv requirements > requirements.txt`"),
-];
-
 /// Checks the rules for one job, and reports their problems to `walk`.
 struct RuleChecker<'job, 'tree> {
     job: &'job JobFields,
@@ -597,11 +590,9 @@ impl<'tree> RuleChecker<'_, 'tree> {
         }
         let package_path = self.job.python.as_ref().map_or("", |python| python.file.as_str());
         let file_name = package_path.rsplit('/').next().unwrap_or(package_path);
-        if let Some((_, fix)) =
-            UNSUPPORTED_PACKAGE_FILES.iter().find(|(unsupported, _)| *unsupported == file_name)
-        {
-            let message = format!("neither pip nor uv can read {file_name}");
-            self.report("python", Issue::new(ErrorCode::BadPath, message, *fix));
+        if let Some(fix) = super::python::conversion_of(file_name) {
+            let message = format!("neither uv nor conda can read {file_name}");
+            self.report("python", Issue::new(ErrorCode::BadPath, message, fix));
         }
         let Some(workdir) = &self.job.workdir else { return };
         let is_relative = !workdir.as_str().starts_with('/');

@@ -321,6 +321,8 @@ fn node_of(command: &NodeCommand, reply: &Reply) -> Option<NodeId> {
         NodeCommand::MarkLost(lost) => Some(lost.node),
         NodeCommand::LiftLeasePromises(lift) => Some(lift.node),
         // These commands change a job, not a node.
-        NodeCommand::PinImage { .. } | NodeCommand::ReportCheckpointEvent { .. } => None,
+        NodeCommand::PinImage { .. }
+        | NodeCommand::PinPackages { .. }
+        | NodeCommand::ReportCheckpointEvent { .. } => None,
     }
 }

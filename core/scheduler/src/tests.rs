@@ -169,6 +169,7 @@ fn job_with_tasks(tasks: Tasks) -> Job {
         last_preemption: None,
         resumes: None,
         image_pins: None,
+        package_pins: None,
         attempt_floor: None,
         search: None,
         work_queue: None,

@@ -30,6 +30,7 @@ mod node_repair;
 mod notice;
 mod one_writer;
 mod outcome;
+mod package_pins;
 mod plan;
 mod portal;
 mod progress;

@@ -61,6 +61,9 @@ impl State {
             NodeCommand::SetNotice { node, notice } => {
                 self.set_notice(context, *node, notice.as_ref())
             }
+            NodeCommand::PinPackages { node, allocation, pins } => {
+                self.pin_packages(*node, *allocation, pins)
+            }
             NodeCommand::PinImage { node, allocation, digest } => {
                 self.pin_image(context, *node, *allocation, *digest)
             }

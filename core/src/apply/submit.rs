@@ -80,6 +80,7 @@ impl State {
             last_preemption: None,
             resumes: None,
             image_pins: None,
+            package_pins: None,
             attempt_floor: None,
             quota_bytes,
             wait_clock: None,
@@ -182,8 +183,9 @@ impl State {
         job.compiled = Shared::from(compiled);
         job.spec = Shared::from(replacement.spec.clone());
         // A task that was placed, and then returned to the queue before it started, may have pinned
-        // an image digest.
+        // an image digest and its packages.
         job.image_pins = None;
+        job.package_pins = None;
         job.quota_bytes = quota_bytes;
         job.revision += 1;
         // A task that was placed may also have a record of managed checkpoints. If that record

@@ -213,6 +213,20 @@ pub enum NodeCommand {
         #[n(1)]
         reason: Option<String>,
     },
+    /// Pins the versions of a job's Python packages, as one of its nodes has installed them. The
+    /// first report wins.
+    #[n(22)]
+    PinPackages {
+        /// The node.
+        #[n(0)]
+        node: NodeId,
+        /// An allocation of the job.
+        #[n(1)]
+        allocation: AllocationId,
+        /// The versions, in at most `PACKAGE_PINS_BYTES_MAX` bytes.
+        #[n(2)]
+        pins: Box<str>,
+    },
 }
 
 /// When and how a node is drained.

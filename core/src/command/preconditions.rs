@@ -440,6 +440,10 @@ fn node_preconditions(command: &NodeCommand) -> Preconditions {
         }
         NodeCommand::PinImage { node, .. } => Preconditions::issued_by(RequiredActor::Agent(*node))
             .with_required_level(feature::replay::IMAGES),
+        NodeCommand::PinPackages { node, .. } => {
+            Preconditions::issued_by(RequiredActor::Agent(*node))
+                .with_required_level(feature::VERIFIED_RESULTS)
+        }
         NodeCommand::ForgetHistory { .. } => {
             BY_OPERATOR.with_required_level(feature::replay::AUTO_RESUME)
         }
@@ -533,6 +537,7 @@ fn required_level_of_job(compiled: &CompiledJob) -> FeatureLevel {
         || compiled.pinned_data.is_some()
         || compiled.retention.is_some()
         || compiled.protection_marker.is_some()
+        || compiled.retried_job.is_some()
         || compiled.chained_outputs_marker.is_some()
     {
         return feature::VERIFIED_RESULTS;

@@ -159,6 +159,9 @@ pub struct CompiledJob {
     /// Its shape then lacks their capabilities, which all agents have. Never `Some(false)`.
     #[n(37)]
     pub protection_marker: Option<bool>,
+    /// The job of which this one is a retry, as the submitter has named it. It may not exist.
+    #[n(38)]
+    pub retried_job: Option<JobId>,
 }
 
 /// A finished array of which a new job repeats some tasks, and inherits the others.

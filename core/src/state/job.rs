@@ -116,6 +116,9 @@ pub struct Job {
     /// The tasks that earlier jobs have run, in ascending order; `None` if there are none.
     #[n(28)]
     pub inherited_tasks: Option<Box<[super::InheritedTasks]>>,
+    /// The versions of the job's Python packages; `None` until a node has installed them.
+    #[n(29)]
+    pub package_pins: Option<Shared<Box<str>>>,
 }
 
 /// The memory that a job with this spec occupies on each coordinator, in bytes.

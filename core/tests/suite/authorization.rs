@@ -284,6 +284,7 @@ fn allowed_node_actors(command: &NodeCommand) -> &'static [ActorKey] {
         NodeCommand::Join { .. } => &[TOKEN_BEARER],
         NodeCommand::UpdateInventory { .. }
         | NodeCommand::PinImage { .. }
+        | NodeCommand::PinPackages { .. }
         | NodeCommand::ReportCheckpointEvent { .. } => &[NODE_AGENT],
         NodeCommand::SetMaintenance { .. }
         | NodeCommand::ShuttingDown { .. }
@@ -406,6 +407,7 @@ fn node_commands(fixture: &Fixture) -> Vec<Command> {
         NodeCommand::RequestHealthCheck(node),
         NodeCommand::KillStoppingAttempts(node),
         NodeCommand::ForgetHistory { node, forgets_incidents: true, forgets_links: true },
+        NodeCommand::PinPackages { node, allocation: AllocationId(0), pins: "a".into() },
         NodeCommand::PinImage { node, allocation: AllocationId(0), digest: Digest([0; 32]) },
         NodeCommand::ReportCheckpointEvent {
             node,

@@ -2,9 +2,9 @@
 //! it.
 
 mod projects;
+mod same_versions;
 mod spares;
 
-use crate::exit_code;
 use crate::multi_host::hosts::MultiHostCluster;
 use crate::world::{Cluster, installed_path};
 use std::fs;
@@ -59,7 +59,7 @@ pub(crate) fn requirements_text(requirement: &str) -> String {
 }
 
 /// The flags of a job that installs `requirements.txt`. Installing needs more resources than other
-/// test jobs have. The `PATH` has pip, but no uv.
+/// test jobs have. The job's `PATH` has no uv, so the node's is used.
 const INSTALL_FLAGS: [&str; 10] = [
     "--cpus",
     "1",
@@ -114,17 +114,20 @@ fn unknown_package_fails_the_job_and_is_named() {
     let result = cluster.yard(&[&["run"][..], &INSTALL_FLAGS, &["--", "greet"]].concat()).run();
     assert_ne!(result.exit_code, 0);
     let why = cluster.yard(&["why", "last"]).run_ok().stdout;
-    let expected_error = "python: requirements.txt: No matching distribution found for gret==1.0";
+    let expected_error = "gret was not found in the provided package locations";
     // `Setup` is the category of the preparation failures that the job itself causes.
     assert!(why.contains(expected_error) && why.contains("PrepareFailed(Setup)"), "{why}");
     let installer_logs = cluster.yard(&["logs", "last", "--prepare"]).run_ok();
-    assert!(installer_logs.stdout.contains("Looking in links: "), "{installer_logs}");
+    assert!(installer_logs.stdout.contains("No solution found"), "{installer_logs}");
 }
 
 #[test]
 fn installation_timeout_fails_the_job_and_names_the_setting_to_raise() {
     let cluster = start_cluster_with_wheels();
-    write_work_file(&cluster, "requirements.txt", requirements_text("greet").as_bytes());
+    write_work_file(&cluster, "requirements.txt", b".\n");
+    let project = "[build-system]\nrequires = []\nbuild-backend = 'slow'\nbackend-path = ['.']\n";
+    write_work_file(&cluster, "pyproject.toml", project.as_bytes());
+    write_work_file(&cluster, "slow.py", b"import time; time.sleep(60)\n");
     let short_timeout_args = ["--set", "prepare_timeout=1s", "--", "greet"];
     let result = cluster.yard(&[&["run"][..], &INSTALL_FLAGS, &short_timeout_args].concat()).run();
     assert_ne!(result.exit_code, 0);
@@ -174,14 +177,11 @@ fn lock_file_is_installed_once_and_refused_if_stale_when_the_agent_runs_as_root(
         "{first_stdout}"
     );
     assert_eq!(run_job(), first_stdout);
-    let pyproject_with_new_dependency =
-        PYPROJECT_TOML.replace("[\"greet\"]", "[\"greet\", \"six\"]");
-    fs::write(workdir.join("pyproject.toml"), pyproject_with_new_dependency)
-        .expect("the disk has space");
-    // The job fails before its command starts, so it has no exit status of its own.
-    hosts.yard_run_command(job_yaml).run_expecting(exit_code::JOB_WITHOUT_EXIT_CODE);
-    let why = hosts.yard(&["why", "last"]).run_ok().stdout;
-    assert!(why.contains("it has no six; run: uv lock"), "{why}");
+    let outdated_pyproject = PYPROJECT_TOML.replace("[\"greet\"]", "[]");
+    fs::write(workdir.join("pyproject.toml"), outdated_pyproject).expect("the disk has space");
+    let result = hosts.yard_run_command(job_yaml).run();
+    assert_ne!(result.exit_code, 0);
+    result.assert_stderr_has(&["run `uv lock`"]);
 }
 
 /// Encodes text as PowerShell writes files: UTF-16LE with a byte order mark.

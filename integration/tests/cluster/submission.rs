@@ -75,11 +75,11 @@ fn job_uses_the_active_virtual_environment() {
         "{result}"
     );
 
-    // If the node lacks the virtual environment, the node's own Python runs. It exits with 1,
-    // because the import fails.
-    let args = [&["run"][..], &SMALL_JOB, &["--", "python3", "-c", "import nothing"]].concat();
+    // If the node lacks the virtual environment, its own Python does not run instead.
+    let args = [&["run"][..], &SMALL_JOB, &["--", "python3", "-c", "print('ran')"]].concat();
     let result = cluster.yard(&args).env("VIRTUAL_ENV", &venv.join("other")).run_expecting(1);
-    result.assert_stderr_has(&["is not on node n1: the node's own programs run instead"]);
+    result.assert_stderr_has(&["yard: error: the virtual environment", "is not on node n1"]);
+    assert_eq!(result.stdout, "");
     // Job ids start at 0.
     let second_job_id = "1";
     let why = cluster.yard(&["why", second_job_id]).run_ok();

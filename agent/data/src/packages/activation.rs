@@ -8,6 +8,8 @@ use std::path::PathBuf;
 pub struct Activation {
     /// The directory of the environment.
     pub directory: PathBuf,
+    /// The cached environment, if `directory` is a copy of that.
+    pub copied_from: Option<PathBuf>,
     /// Whether it is a conda environment.
     pub is_conda: bool,
     /// Directories that precede the environment's own `bin` directory in `PATH`.
@@ -21,6 +23,14 @@ pub struct Activation {
 }
 
 impl Activation {
+    /// Refers to a copy of the environment from now on.
+    pub fn move_to(&mut self, copy: PathBuf) {
+        let [old, new] = [&self.directory, &copy].map(|path| path.display().to_string());
+        let values = self.variables.iter_mut().map(|(_, value)| value);
+        values.chain(&mut self.path_entries).for_each(|text| *text = text.replace(&old, &new));
+        self.copied_from = Some(std::mem::replace(&mut self.directory, copy));
+    }
+
     /// Serializes the activation as the line that `yard python-packages` reports to the shim.
     pub(crate) fn to_line(&self) -> String {
         serde_json::json!([
@@ -37,6 +47,14 @@ impl Activation {
     pub fn from_line(directory: PathBuf, line: &str) -> Option<Activation> {
         let (is_conda, path_entries, variables, warnings, packages) =
             serde_json::from_str(line).ok()?;
-        Some(Activation { directory, is_conda, path_entries, variables, warnings, packages })
+        Some(Activation {
+            directory,
+            copied_from: None,
+            is_conda,
+            path_entries,
+            variables,
+            warnings,
+            packages,
+        })
     }
 }

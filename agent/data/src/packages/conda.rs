@@ -86,9 +86,10 @@ impl CondaFile {
             }
         }
         if needs_pip || !conda_file.pip_lines.is_empty() {
-            let package_name =
-                |spec: &str| spec.rsplit("::").next().map(super::pyproject::requirement_name);
-            let is_pip = |spec: &String| package_name(spec).is_some_and(|name| name == "pip");
+            let is_pip = |spec: &String| {
+                let rest = spec.rsplit("::").next().and_then(|spec| spec.strip_prefix("pip"));
+                rest.is_some_and(|rest| rest.is_empty() || rest.starts_with([' ', '=', '<', '>']))
+            };
             if !conda_file.packages.iter().any(is_pip) {
                 conda_file.packages.push("pip".into());
             }
@@ -96,15 +97,15 @@ impl CondaFile {
         Ok(conda_file)
     }
 
-    /// The environment file to pass to conda, without the `pip:` list.
-    pub(super) fn to_yaml_without_pip_list(&self) -> String {
+    /// The environment file to pass to conda, without the `pip:` list, and with the job's pins.
+    pub(super) fn to_yaml_without_pip_list(&self, pins: &[String]) -> String {
         let json_list = |items: &[String]| serde_json::Value::from(items);
         let channels = if self.channels.is_empty() {
             String::new()
         } else {
             format!("channels: {}\n", json_list(&self.channels))
         };
-        format!("{channels}dependencies: {}\n", json_list(&self.packages))
+        format!("{channels}dependencies: {}\n", json_list(&[&self.packages, pins].concat()))
     }
 
     /// Computes the changes that `conda activate` would make to the job's variables.
@@ -160,6 +161,19 @@ impl CondaFile {
     }
 }
 
+/// The conda packages of an environment, as `name=version=build`.
+pub(super) fn installed_packages(prefix: &Path) -> Vec<String> {
+    let records = std::fs::read_dir(prefix.join("conda-meta")).into_iter().flatten().flatten();
+    let to_spec = |record: std::fs::DirEntry| {
+        let file_name = record.file_name().into_string().ok()?;
+        let (rest, build) = file_name.strip_suffix(".json")?.rsplit_once('-')?;
+        rest.rsplit_once('-').map(|(name, version)| format!("{name}={version}={build}"))
+    };
+    let mut specs: Vec<String> = records.filter_map(to_spec).collect();
+    specs.sort();
+    specs
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -175,7 +189,7 @@ mod tests {
         let expected_text =
             "channels: [\"conda-forge\"]\ndependencies: [\"python=3.10\",\"pip\"]\n";
         assert_eq!(
-            (&*file.to_yaml_without_pip_list(), &*file.pip_lines),
+            (&*file.to_yaml_without_pip_list(&[]), &*file.pip_lines),
             (expected_text, &["-e .".to_string()][..])
         );
     }

@@ -1,7 +1,6 @@
 //! Diagnoses an installer's failure from its output: finds a one-line reason, and decides whether
 //! the job or the node is at fault.
 
-use super::pyproject::normalize_name;
 use super::request::RequestedPackages;
 use super::{FailureCause, PackageFailure};
 
@@ -11,12 +10,11 @@ const MESSAGE_CHARS_MAX: usize = 400;
 const UV_ERROR_LINES_MAX: usize = 4;
 
 /// Phrases that indicate that an index or a server did not respond, so that a retry may succeed.
-const NETWORK_ERROR_PHRASES: [&str; 19] = [
+const NETWORK_ERROR_PHRASES: [&str; 16] = [
     "condahttperror: http 000",
     "could not resolve host",
     "couldn't resolve host",
     "could not connect to server",
-    "connection broken",
     "network timeout",
     "response body",
     "too many requests",
@@ -24,24 +22,26 @@ const NETWORK_ERROR_PHRASES: [&str; 19] = [
     "connection reset",
     "error sending request",
     "request failed after",
-    "read timed out",
     "operation timed out",
     "name resolution",
     "name or service not known",
     "dns error",
     "server error",
-    "http error 5",
 ];
 
 /// Phrases that indicate a full disk or an exceeded quota.
 const DISK_FULL_PHRASES: [&str; 2] = ["no space left on device", "disk quota exceeded"];
 
-/// Known invalid requirements, and the fix for each.
-const REQUIREMENT_FIXES: [(&str, &str); 2] = [
+/// Parts of uv's errors that have a known cause, each with its fix.
+const KNOWN_FIXES: [(&str, &str); 3] = [
     ("pkg-resources==0.0.0", "delete that line: Debian's pip freeze adds it by mistake"),
-    ("pkg_resources==0.0.0", "delete that line: Debian's pip freeze adds it by mistake"),
+    ("lockfile at `uv.lock` needs to be updated", "run `uv lock`"),
+    (
+        "Distribution not found at: file:",
+        "check that `yard submit --dry-run` uploads it. For a package of a conda environment, \
+         write NAME==VERSION, as `pip list --format=freeze` does",
+    ),
 ];
-
 /// Build plugins that take a project's version from git. Each pair has a phrase of the plugin's
 /// error, in lower case, and the variable that supplies the version instead.
 const GIT_VERSION_PLUGINS: [(&str, &str); 6] = [
@@ -62,29 +62,26 @@ pub(super) fn diagnose(packages: &RequestedPackages, output: &str) -> PackageFai
     if let Some(line) = lines.iter().rev().find(is_disk_full) {
         return PackageFailure::node_error(sanitize_for_display(&format!(
             "not enough disk space for packages: {}",
-            error_detail(line)
+            strip_decoration(line)
         )));
     }
     let is_network_error = |line: &&&str| {
         let line = line.to_lowercase();
-        // pip reports every retry. Only the failure of the last one is final.
-        let will_retry = line.contains("retry(total=") && !line.contains("retry(total=0");
-        !will_retry && NETWORK_ERROR_PHRASES.iter().any(|phrase| line.contains(phrase))
+        NETWORK_ERROR_PHRASES.iter().any(|phrase| line.contains(phrase))
     };
     if let Some(line) = lines.iter().rev().find(is_network_error) {
-        let prefixes = ["Failed to fetch: ", "Looking in indexes: "];
-        let index_url = lines.iter().rev().find_map(|line| {
-            let (_, url) = prefixes.iter().find_map(|prefix| line.split_once(prefix))?;
-            Some(url.trim())
-        });
+        let url_in = |line: &&str| Some(line.split_once("Failed to fetch: ")?.1.trim().to_string());
+        let index_url = lines.iter().rev().find_map(url_in);
         let location = index_url.map_or(String::new(), |url| format!(" at {url}"));
-        let message = format!("the package index{location} is unavailable: {}", error_detail(line));
+        let message =
+            format!("the package index{location} is unavailable: {}", strip_decoration(line));
         return PackageFailure {
             message: sanitize_for_display(&message),
             cause: FailureCause::IndexUnreachable,
         };
     }
-    let reason = sanitize_for_display(&extract_reason(&lines));
+    let code_url = format!("{}/", super::local::file_url(&packages.code_directory));
+    let reason = sanitize_for_display(&extract_reason(&lines).replace(&code_url, "file:"));
     let fix =
         suggest_fix(packages, &reason, &lines).map_or(String::new(), |fix| format!("; {fix}"));
     PackageFailure::job_error(format!("{}: {reason}{fix}", packages.package_file))
@@ -100,14 +97,12 @@ pub(super) fn is_version_variable(name: &str) -> bool {
     prefixes.any(|prefix| name.starts_with(prefix))
 }
 
-/// Whether pip or uv has warned that a package has no such extra.
-pub(super) fn reports_unknown_extra(output: &str, extra: &str) -> bool {
-    let prefixes = ["does not provide the extra ", "does not have an extra named "];
-    let mut warnings = output
-        .lines()
-        .filter_map(|line| prefixes.iter().find_map(|prefix| line.split_once(prefix)));
-    warnings
-        .any(|(_, name)| normalize_name(name.trim_matches(['\'', '`'])) == normalize_name(extra))
+/// The first of `extras` that, as uv has warned, the job's own project does not have.
+pub(super) fn unknown_extra<'a>(output: &str, extras: &'a [String]) -> Option<&'a String> {
+    extras.iter().find(|extra| {
+        let name = extra.to_lowercase().replace(['_', '.'], "-");
+        output.contains(&format!("does not have an extra named `{name}`"))
+    })
 }
 
 /// Suggests a fix for a failure with this reason. `lines` is the installer's output.
@@ -132,32 +127,13 @@ fn suggest_fix(packages: &RequestedPackages, reason: &str, lines: &[&str]) -> Op
             "if the build imports another package, list that one in python.preinstall".into()
         });
     }
-    let untrusted_host = lines.iter().find_map(|line| {
-        let (_, rest) = line.split_once("repository located at ")?;
-        let (host, _) = rest.split_once(" is not a trusted")?;
-        Some(host)
-    });
-    if let Some(host) = untrusted_host {
-        return Some(format!("pip ignores the http:// index at {host}: add --trusted-host {host}"));
-    }
     if !packages.specifies_index
         && ["+cu", "+cpu", "+rocm"].iter().any(|local_version| reason.contains(local_version))
     {
         let fix = "versions with a + suffix are on a separate index: add it with --extra-index-url";
         return Some(fix.into());
     }
-    REQUIREMENT_FIXES
-        .iter()
-        .find(|(phrase, _)| reason.contains(phrase))
-        .map(|(_, fix)| (*fix).into())
-}
-
-/// The requirement for which pip found no versions: either none exist, or an index failed without
-/// an error message.
-pub(super) fn requirement_without_versions(output: &str) -> Option<&str> {
-    let line = output.lines().rev().find(|line| line.contains("(from versions: none)"))?;
-    let (_, rest) = line.split_once("satisfies the requirement ")?;
-    Some(rest.split_whitespace().next()?.trim_end_matches(';'))
+    KNOWN_FIXES.iter().find(|(phrase, _)| reason.contains(phrase)).map(|(_, fix)| (*fix).into())
 }
 
 /// Redacts the credentials in all URLs of a text, since other users may be able to read the text.
@@ -190,9 +166,7 @@ fn rejoin_wrapped_lines(output: &str) -> Vec<String> {
         match lines.last_mut().filter(|_| is_in_cause_tree && !starts_cause && !text.is_empty()) {
             Some(last_line) => *last_line += &format!(" {text}"),
             None => {
-                // A line with pip's arrow, `─>`, introduces the output of a build, whose lines must
-                // stay separate.
-                is_in_cause_tree = starts_cause && !text.contains("─>");
+                is_in_cause_tree = starts_cause;
                 lines.push(line.into());
             }
         }
@@ -200,44 +174,31 @@ fn rejoin_wrapped_lines(output: &str) -> Vec<String> {
     lines
 }
 
-/// The part of a line that gives the cause of a network or disk error.
-fn error_detail(line: &str) -> &str {
-    let line = strip_decoration(line.trim_start_matches("WARNING: "));
-    // pip prints its library's exception, as in `Error('<object>: CAUSE')': URL`. Keep only the
-    // cause.
-    let Some((_, rest)) = line.rsplit_once(">: ") else { return line };
-    // In a traceback, the cause is not quoted.
-    let quoted_cause = rest.split_once("')").or_else(|| rest.split_once("\")"));
-    quoted_cause.map_or(rest, |(cause, _)| cause)
-}
-
 /// Extracts the reason for a failure from the installer's output, as one line.
 fn extract_reason(lines: &[&str]) -> String {
     if let Some(build_error) = failed_build_output(lines).and_then(build_error_line) {
-        let name = last_processed_package(lines).unwrap_or("a package");
+        let name = failed_package(lines).unwrap_or("a package");
         return format!("{name} cannot be built: {}", strip_decoration(build_error));
     }
-    // The explanation follows one of these headings, and ends where pip's general advice starts.
-    let headings = ["The conflict is caused by:", "Could not solve for", "PackagesNotFoundError"];
+    // conda's explanation follows one of these headings, and ends where its general advice starts.
+    let headings = ["Could not solve for", "PackagesNotFoundError"];
     if let Some(start) =
         lines.iter().position(|line| headings.iter().any(|heading| line.contains(heading)))
     {
-        let terminators = ["To fix this", "Current channels", "critical "];
+        let terminators = ["Current channels", "critical "];
         let parts = lines[start..]
             .iter()
             .take_while(|line| !terminators.iter().any(|terminator| line.starts_with(terminator)));
         let words = parts.flat_map(|line| strip_decoration(line).split_whitespace());
         return words.collect::<Vec<_>>().join(" ");
     }
-    // pip and uv report only git's exit code, so quote git's own message.
+    // uv reports only git's exit code, so quote git's own message.
     if let Some(line) = lines.iter().rev().find(|line| line.trim_start().starts_with("fatal: ")) {
         return format!("git: {}", line.trim());
     }
-    let prefixes = ["ERROR: ", "critical libmamba "];
-    let error_message =
-        |line: &&str| prefixes.iter().find_map(|prefix| Some(line.strip_prefix(prefix)?.into()));
-    if let Some(error) = lines.iter().rev().find_map(error_message) {
-        return error;
+    if let Some(error) = lines.iter().rev().find_map(|line| line.strip_prefix("critical libmamba "))
+    {
+        return error.into();
     }
     // uv prints the failed step, and then its causes.
     let starts_error =
@@ -257,14 +218,9 @@ fn extract_reason(lines: &[&str]) -> String {
     parts.take(UV_ERROR_LINES_MAX).collect::<Vec<_>>().join(": ")
 }
 
-/// The output of a build that failed. pip prints it between two marker lines, and uv below the
-/// heading `[stderr]` or `[stdout]`.
+/// The output of a build that failed, which uv prints below `[stderr]` or `[stdout]`.
 fn failed_build_output<'a, 'b>(lines: &'b [&'a str]) -> Option<&'b [&'a str]> {
     let ends_with = |suffix: &'static str| move |line: &&str| line.trim().ends_with(suffix);
-    if let Some(end) = lines.iter().position(ends_with("[end of output]")) {
-        let start = lines[..end].iter().rposition(ends_with("lines of output]"));
-        return Some(&lines[start.map_or(0, |index| index + 1)..end]);
-    }
     // uv also uses these headings for the output of a failed git command, which is not a build.
     let is_git_failure = lines.iter().any(|line| line.contains("Git operation failed"));
     let is_heading = |line: &&str| ends_with("[stderr]")(line) || ends_with("[stdout]")(line);
@@ -292,19 +248,15 @@ fn build_error_line<'a>(lines: &[&'a str]) -> Option<&'a str> {
     all_lines().find(is_compiler_error).or_else(|| all_lines().rfind(is_error)).or_else(last_line)
 }
 
-/// The package that the installer processed last.
-fn last_processed_package<'a>(lines: &[&'a str]) -> Option<&'a str> {
-    let uv_prefixes = ["Failed to build `", "Failed to download and build `"];
-    let pip_prefixes = ["Building wheel for ", "Collecting ", "Processing ", "Obtaining "];
-    let end = lines.iter().position(|line| line.ends_with("[end of output]"));
-    lines[..end.unwrap_or(lines.len())].iter().rev().find_map(|line| {
-        let mut prefixes = uv_prefixes.iter().chain(&pip_prefixes);
-        let name = prefixes
-            .find_map(|prefix| strip_decoration(line).strip_prefix(prefix))?
-            .split([' ', '`'])
-            .next()?;
+/// The package whose build has failed.
+fn failed_package<'a>(lines: &[&'a str]) -> Option<&'a str> {
+    let prefixes = ["Failed to build `", "Failed to download and build `"];
+    lines.iter().rev().find_map(|line| {
+        let rest =
+            prefixes.iter().find_map(|prefix| strip_decoration(line).strip_prefix(prefix))?;
+        let name = rest.split([' ', '`']).next()?;
         // Omit the job's directory, which means nothing to the user.
-        Some(name.strip_prefix("file://").and_then(|path| path.rsplit('/').next()).unwrap_or(name))
+        name.strip_prefix("file://").map_or(Some(name), |path| path.rsplit('/').next())
     })
 }
 
@@ -341,12 +293,6 @@ mod tests {
     fn the_cause_is_reported_in_one_line() {
         for (output, expected) in [
             (
-                "Collecting six==1.16.0\n\
-                 ERROR: Could not find a version that satisfies the requirement torhc==2.1 (from \
-                 versions: none)\nERROR: No matching distribution found for torhc==2.1\n",
-                "r.txt: No matching distribution found for torhc==2.1",
-            ),
-            (
                 "Using Python 3.11.2 environment at: e2\nerror: No solution found when resolving \
                  dependencies\n  cause: Because torhc was not found in the package registry and \
                  you require torhc==2.1, we can conclude that your requirements are \
@@ -367,24 +313,11 @@ mod tests {
                  `http://own/a.whl`: Failed to read from zip file",
             ),
             (
-                "ERROR: Invalid requirement: 'foo bar baz' (from line 2 of r.txt)\n",
-                "r.txt: Invalid requirement: 'foo bar baz' (from line 2 of r.txt)",
-            ),
-            (
-                "Processing ./bad\n  error: subprocess-exited-with-error\n  ╰─> [6 lines of \
-                 output]\n      ModuleNotFoundError: No module named 'numpy'\n      [end of \
-                 output]\nerror: metadata-generation-failed\n",
-                "r.txt: ./bad cannot be built: ModuleNotFoundError: No module named 'numpy'",
-            ),
-            (
                 "error: The build backend returned an error\n  cause: Call to `x` failed\n\n\
                  \x20 [stderr]\n         ModuleNotFoundError: No module named 'numpy'\n",
                 "r.txt: a package cannot be built: ModuleNotFoundError: No module named 'numpy'",
             ),
-            (
-                "ERROR: No matching distribution found for torch==2.1.0+cu118\n",
-                "r.txt: No matching distribution found for torch==2.1.0+cu118; versions with a +",
-            ),
+            ("error: no torch==2+cu118", "r.txt: no torch==2+cu118; versions with a + suffix"),
             ("", "r.txt: the installer failed without any output"),
         ] {
             let failure = diagnose_file("r.txt", output);
@@ -402,12 +335,6 @@ mod tests {
         for (output, expected) in [
             (
                 &*format!(
-                    "Obtaining file:///c\n ╰─> [3 lines of output]\n{scm_error} [end of output]"
-                ),
-                missing_git_message,
-            ),
-            (
-                &*format!(
                     "error: Failed to build `a @ file:///c`\n\n [stderr]\n{scm_error}hint: a"
                 ),
                 missing_git_message,
@@ -416,16 +343,6 @@ mod tests {
                 "error: Failed to build `a==1`\n\n [stderr]\n a.c:1:10: fatal error: Python.h: No \
                  such file\n error: command 'gcc' failed\n",
                 "a==1 cannot be built: a.c:1:10: fatal error: Python.h: No such file",
-            ),
-            (
-                "ERROR: Cannot install a and b\n\nThe conflict is caused by:\n    a 1 depends on \
-                 c<2\n    b 1 depends on c>=2\n\nTo fix this:\nERROR: ResolutionImpossible: see",
-                "The conflict is caused by: a 1 depends on c<2 b 1 depends on c>=2",
-            ),
-            (
-                "WARNING: The repository located at own is not a trusted or secure host\nERROR: No \
-                 matching distribution found for torch==2+cpu",
-                "torch==2+cpu; pip ignores the http:// index at own: add --trusted-host own",
             ),
             (
                 "error    libmamba Could not solve for environment specs\n    └─ torhc =* * does \
@@ -443,23 +360,8 @@ mod tests {
     fn an_unreachable_index_is_not_the_jobs_fault() {
         for (output, expected) in [
             (
-                "Looking in indexes: http://own/simple\nWARNING: Retrying (Retry(total=0, x)) \
-                 after connection broken by 'NewConnectionError('<HTTPConnection object at 0x7ff>: \
-                 Failed to establish a new connection: [Errno 111] Connection refused')': \
-                 /simple/six/\nERROR: No matching distribution found for six\n",
-                "at http://own/simple is unavailable: Failed to establish a new connection: \
-                 [Errno 111] Connection refused",
-            ),
-            (
-                "urllib3.exceptions.NameResolutionError: <HTTPSConnection object at 0x7f>: Failed \
-                 to resolve 'index' ([Errno -2] Name or service not known)\n",
-                "is unavailable: Failed to resolve 'index' ([Errno -2] Name or service not known)",
-            ),
-            (
-                "urllib3.exceptions.NewConnectionError: <HTTPSConnection object at 0x7f>: Failed \
-                 to establish a new connection: [Errno 111] Connection refused\n",
-                "is unavailable: Failed to establish a new connection: [Errno 111] Connection \
-                 refused",
+                "CondaHTTPError: Failed to resolve 'index' (Name or service not known)\n",
+                "is unavailable: CondaHTTPError: Failed to resolve 'index'",
             ),
             (
                 "error: Failed to fetch: http://own/simple/six/\n  cause: tcp connect error\n  \
@@ -481,7 +383,7 @@ mod tests {
         }
     }
 
-    /// The outputs are from uv 0.5, uv 0.13 and pip 23.
+    /// The outputs are from uv 0.5 and 0.13.
     #[test]
     fn an_interrupted_download_or_a_full_disk_is_not_the_jobs_fault() {
         for (output, expected) in [
@@ -494,6 +396,7 @@ mod tests {
                 "is unavailable: Failed to download distribution due to network timeout. Try \
                  increasing UV_HTTP_TIMEOUT (current value: 2s).",
             ),
+            ("cause: No space left on device", "not enough disk space for packages: No space"),
             (
                 "  ├─▶ request or response body error\n  ╰─▶ end of file before message length \
                  reached\n",
@@ -503,17 +406,6 @@ mod tests {
                 "error: Failed to fetch: http://own/many/\n  cause: HTTP status client error (429 \
                  Too Many Requests) for url (http://own/many/)\n",
                 "is unavailable: HTTP status client error (429 Too Many Requests)",
-            ),
-            (
-                "pip._vendor.urllib3.exceptions.ProtocolError: (\"Connection broken: \
-                 IncompleteRead(1 bytes read, 2 more expected)\")\n",
-                "is unavailable: pip._vendor.urllib3.exceptions.ProtocolError",
-            ),
-            (
-                "ERROR: Could not install packages due to an OSError: [Errno 28] No space left on \
-                 device\n",
-                "not enough disk space for packages: ERROR: Could not install packages due to \
-                 an OSError: [Errno 28] No space left on device",
             ),
         ] {
             let failure = diagnose_file("r.txt", output);
@@ -533,15 +425,7 @@ mod tests {
         ] {
             assert_eq!(redact_credentials(text), expected);
         }
-        let failure = diagnose_file("r.txt", "ERROR: https://t0@host/a.git is not there\n");
+        let failure = diagnose_file("r.txt", "error: https://t0@host/a.git is not there\n");
         assert_eq!(failure.message, "r.txt: https://****@host/a.git is not there");
-    }
-
-    #[test]
-    fn a_requirement_without_versions_is_named() {
-        let output = "ERROR: Could not find a version that satisfies the requirement six==1.16.0 \
-                    (from versions: none)\nERROR: No matching";
-        assert_eq!(requirement_without_versions(output), Some("six==1.16.0"));
-        assert_eq!(requirement_without_versions("requirement six==9 (from versions: 1, 2)"), None);
     }
 }

@@ -10,14 +10,14 @@
 
 use super::installer::{InstallDirs, Installer};
 use super::overlay::{self, LocalProject, Overlay};
+use super::pins::Pins;
+use super::request::DependencyFormat;
 use super::snapshot::CodeSnapshot;
-use super::{ENVIRONMENT_DIRECTORY, EnvironmentRequest, PackageFailure};
+use super::{ENVIRONMENT_DIRECTORY, EnvironmentRequest, PackageFailure, conda};
 use minicbor::{Decode, Encode};
-use std::fs::{self, Permissions};
-use std::io;
-use std::os::unix::fs::PermissionsExt;
+use std::fs;
 use std::path::{Path, PathBuf};
-use yard_agent_base::cache::{DOWNLOADS_KEY, LockedEntry, ResponseWriter, compute_key};
+use yard_agent_base::cache::{LockedEntry, ResponseWriter, compute_key};
 
 /// The name of the file with the [`EnvironmentRecord`], in the cache entry of an environment.
 const RECORD_FILE: &str = "record";
@@ -32,11 +32,19 @@ pub(super) struct EnvironmentBuilder<'a> {
     pub(super) main_installer: Installer<'a>,
     /// Installs `python.preinstall`.
     pub(super) preinstaller: Option<Installer<'a>>,
+    pub(super) overlay: &'a Overlay<'a>,
+    /// The cache entry with the installers' downloads.
+    pub(super) downloads: &'a Path,
+    /// The versions that the environment must have; `None` if the job has no pins yet.
+    pub(super) pins: Option<&'a Pins>,
 }
 
 /// An environment that satisfies the job's requirements.
 pub(super) struct ReadyEnvironment {
     pub(super) directory: PathBuf,
+    /// Its packages.
+    pub(super) pins: Pins,
+    pub(super) has_local_projects: bool,
     pub(super) warnings: Vec<String>,
 }
 
@@ -51,11 +59,12 @@ struct EnvironmentRecord {
     requirements_fingerprint: String,
     #[n(2)]
     warnings: Vec<String>,
+    #[n(3)]
+    pins: Pins,
 }
 
 /// The state that one job keeps while it tries different cache keys.
 struct BuildState<'a> {
-    overlay: Overlay,
     cache: &'a Path,
     /// The state of the job's files before any local project is built; `None` until it is first
     /// needed.
@@ -71,8 +80,7 @@ impl EnvironmentBuilder<'_> {
         response: &mut ResponseWriter,
     ) -> Result<ReadyEnvironment, PackageFailure> {
         let cache = Path::new(&self.request.cache_directory);
-        let overlay = Overlay::for_code_directory(&self.main_installer.packages.code_directory);
-        let mut state = BuildState { overlay, cache, snapshot: None, warnings: Vec::new() };
+        let mut state = BuildState { cache, snapshot: None, warnings: Vec::new() };
         let mut cache_key = self.first_cache_key();
         let mut try_count = 0;
         loop {
@@ -99,12 +107,22 @@ impl EnvironmentBuilder<'_> {
                 let job_fingerprint = record.requirements_fingerprint.clone();
                 (record, job_fingerprint)
             };
-            if job_fingerprint == record.requirements_fingerprint || try_count > NON_FINAL_KEYS_MAX
+            let is_current = job_fingerprint == record.requirements_fingerprint
+                || try_count > NON_FINAL_KEYS_MAX;
+            if let Some(pins) =
+                self.pins.filter(|it| is_current && !it.has_same_versions(&record.pins))
             {
+                // An entry with this key was created with these pins.
+                let pins = Pins { inputs: String::new(), ..pins.clone() };
+                cache_key = compute_key([cache_key.as_bytes(), pins.to_text().as_bytes()]);
+                continue;
+            } else if is_current {
                 let mut warnings = [record.warnings, state.warnings].concat();
                 warnings.dedup();
                 return Ok(ReadyEnvironment {
                     directory: entry_path.join(ENVIRONMENT_DIRECTORY),
+                    has_local_projects: !record.projects.is_empty(),
+                    pins: record.pins,
                     warnings,
                 });
             }
@@ -124,8 +142,10 @@ impl EnvironmentBuilder<'_> {
             self.main_installer.cache_key_parts().into_iter().chain(preinstall_key_parts).collect();
         // Preinstalled projects are copied into the environment, so the key must then cover the
         // job's code.
-        let has_preinstalled_projects =
-            self.preinstaller.iter().any(|installer| !installer.packages.projects.is_empty());
+        let has_preinstalled_projects = self
+            .preinstaller
+            .iter()
+            .any(|installer| installer.packages.requirements.has_local_project);
         let code_hash: &[u8] =
             if has_preinstalled_projects { &self.request.code_hash } else { &[] };
         compute_key(key_parts.iter().map(String::as_bytes).chain([options.as_bytes(), code_hash]))
@@ -144,41 +164,64 @@ impl EnvironmentBuilder<'_> {
         let packages = self.main_installer.packages;
         state.snapshot.get_or_insert_with(|| CodeSnapshot::take(&packages.code_directory));
         let directory = entry.path().join(ENVIRONMENT_DIRECTORY);
-        let downloads = lock_downloads(state.cache)?;
-        let dirs = InstallDirs { cache_entry: entry.path(), downloads: downloads.path() };
-        let mut record = EnvironmentRecord::default();
-        self.main_installer.create_environment(dirs)?;
-        if let Some(installer) = &self.preinstaller {
-            record.warnings.extend(installer.install(dirs, &[])?);
-        }
-        let preinstalled = overlay::installed_distributions(&directory);
-        record.warnings.extend(self.main_installer.install(dirs, &preinstalled)?);
-        if self.preinstaller.is_some() {
-            record.warnings.extend(replacement_warning(
-                &preinstalled,
-                &overlay::installed_distributions(&directory),
-            ));
-        }
-        let preinstalled_projects =
-            self.preinstaller.iter().flat_map(|installer| &installer.packages.projects);
-        let preinstalled_projects: Vec<&Path> =
-            preinstalled_projects.map(|project| Path::new(&project.path)).collect();
-        let discovered_projects =
-            overlay::projects_installed_from(&packages.code_directory, &directory).into_iter();
-        let discovered_projects = discovered_projects
-            .filter(|project| !preinstalled_projects.contains(&Path::new(&project.path)));
-        record.projects = overlay::merge_projects(&packages.projects, discovered_projects);
+        let dirs = InstallDirs { cache_entry: entry.path(), downloads: self.downloads };
+        let pins = self.pins.cloned().unwrap_or_default();
+        self.main_installer.create_environment(dirs, &pins)?;
+        let mut record = self.install(dirs, pins)?;
         record.requirements_fingerprint =
             self.fill_overlay(state, entry.path(), &record.projects)?;
-        if !record.projects.is_empty() {
-            self.main_installer.uninstall(dirs, &state.overlay.project_names())?;
-            overlay::add_import_hook(&directory).map_err(&to_write_failure)?;
-        }
         let bytes = minicbor::to_vec(&record).expect("writing to memory does not fail");
-        fs::write(entry.path().join(RECORD_FILE), bytes).map_err(&to_write_failure)?;
-        make_read_only(&directory)
+        fs::write(entry.path().join(RECORD_FILE), bytes)
+            .and_then(|()| overlay::add_bytecode_hook(&directory, &entry.path().join("bytecode")))
             .and_then(|()| entry.mark_complete())
             .map_err(&to_write_failure)?;
+        Ok(record)
+    }
+
+    /// Installs the packages in a new environment, and removes the local projects again.
+    fn install(
+        &self,
+        dirs: InstallDirs<'_>,
+        pins: Pins,
+    ) -> Result<EnvironmentRecord, PackageFailure> {
+        let (installer, directory) =
+            (&self.main_installer, dirs.cache_entry.join(ENVIRONMENT_DIRECTORY));
+        let local_projects =
+            || overlay::projects_installed_from(self.overlay.code_directory, &directory);
+        let mut record = EnvironmentRecord::default();
+        if installer.packages.format == DependencyFormat::UvLock {
+            installer.check_lock(dirs)?;
+        }
+        let initial_packages = installer.freeze(dirs)?;
+        // A commit would conflict with the branch that the job's file names.
+        let versions: Vec<String> =
+            pins.pip.iter().filter(|it| !it.contains('@')).cloned().collect();
+        if let Some(preinstaller) = &self.preinstaller {
+            let constraints = [installer.version_constraints(dirs)?, versions.clone()].concat();
+            record.warnings.extend(preinstaller.install(dirs, &constraints, &[])?);
+        }
+        let (preinstalled, preinstalled_projects) =
+            (overlay::installed_distributions(&directory), local_projects());
+        record.warnings.extend(installer.install(dirs, &versions, &preinstalled)?);
+        if self.preinstaller.is_some() {
+            let installed = overlay::installed_distributions(&directory);
+            record.warnings.extend(replacement_warning(&preinstalled, &installed));
+        }
+        record.projects = local_projects();
+        record.projects.retain(|project| !preinstalled_projects.contains(project));
+        if !record.projects.is_empty() {
+            installer.uninstall(dirs, &record.projects)?;
+        }
+        let mut pip = installer.freeze(dirs)?;
+        let mut missing = pins.pip.iter().filter(|line| !pip.contains(line)).cloned().peekable();
+        if missing.peek().is_some() {
+            installer.install_exactly(dirs, missing, /* prefix */ None)?;
+        }
+        pip.retain(|line| !initial_packages.contains(line));
+        let (python, conda) =
+            (installer.python_version().into(), conda::installed_packages(&directory));
+        record.pins =
+            self.pins.cloned().unwrap_or(Pins { inputs: String::new(), python, conda, pip });
         Ok(record)
     }
 
@@ -192,7 +235,8 @@ impl EnvironmentBuilder<'_> {
         projects: &[LocalProject],
     ) -> Result<String, PackageFailure> {
         let code_directory = &self.main_installer.packages.code_directory;
-        state.overlay.clear().map_err(PackageFailure::write_error_at(state.overlay.path()))?;
+        let prefix = self.overlay.prefix();
+        self.overlay.clear().map_err(PackageFailure::write_error_at(&prefix))?;
         if projects.is_empty() {
             return Ok(String::new());
         }
@@ -216,32 +260,27 @@ impl EnvironmentBuilder<'_> {
             .map_err(PackageFailure::write_error_at(state.cache))?;
         let to_write_failure = PackageFailure::write_error_at(entry.path());
         if entry.is_complete() {
-            CodeSnapshot::restore_build(entry.path(), code_directory)
+            CodeSnapshot::restore_build(entry.path(), code_directory, &prefix)
                 .and_then(|()| entry.mark_used_and_complete())
                 .map_err(to_write_failure)?;
-            return Ok(state.overlay.installed_projects_fingerprint(projects));
+            return Ok(self.overlay.installed_projects_fingerprint(projects));
         }
         entry.clear().map_err(&to_write_failure)?;
         let snapshot = state.snapshot.get_or_insert_with(|| CodeSnapshot::take(code_directory));
-        let downloads = lock_downloads(state.cache)?;
-        let dirs = InstallDirs { cache_entry: environment_entry, downloads: downloads.path() };
-        state.overlay.create().map_err(PackageFailure::write_error_at(state.overlay.path()))?;
-        state.warnings.extend(self.main_installer.install_projects(
-            dirs,
-            projects,
-            state.overlay.path(),
-        )?);
-        state
-            .overlay
-            .write_pth_files_for_egg_links()
-            .map_err(PackageFailure::write_error_at(state.overlay.path()))?;
+        let dirs = InstallDirs { cache_entry: environment_entry, downloads: self.downloads };
+        let lines = projects.iter().map(|project| project.requirement_line(code_directory));
+        // Some Linux distributions install compiled modules in `lib64`.
+        fs::create_dir(prefix.join("lib"))
+            .and_then(|()| std::os::unix::fs::symlink("lib", prefix.join("lib64")))
+            .map_err(PackageFailure::write_error_at(&prefix))?;
+        state.warnings.extend(self.main_installer.install_exactly(dirs, lines, Some(&prefix))?);
+        fs::remove_file(prefix.join("lib64")).map_err(PackageFailure::write_error_at(&prefix))?;
         // A build that would not work in another directory is not saved.
-        let is_saved =
-            snapshot.save_build(state.overlay.path(), entry.path()).map_err(&to_write_failure)?;
+        let is_saved = snapshot.save_build(&prefix, entry.path()).map_err(&to_write_failure)?;
         if is_saved {
             entry.mark_complete().map_err(&to_write_failure)?;
         }
-        Ok(state.overlay.installed_projects_fingerprint(projects))
+        Ok(self.overlay.installed_projects_fingerprint(projects))
     }
 }
 
@@ -259,14 +298,6 @@ impl EnvironmentRecord {
     }
 }
 
-/// Takes a shared lock on the cache entry with the downloads, and marks the entry as used.
-fn lock_downloads(cache: &Path) -> Result<LockedEntry, PackageFailure> {
-    let downloads = LockedEntry::lock_shared(cache, DOWNLOADS_KEY)
-        .map_err(PackageFailure::write_error_at(cache))?;
-    downloads.mark_used_and_complete().map_err(PackageFailure::write_error_at(cache))?;
-    Ok(downloads)
-}
-
 /// Returns a warning if the main installation replaced a preinstalled package. That is a problem
 /// because other packages were built against the replaced version.
 fn replacement_warning(preinstalled: &[String], installed: &[String]) -> Option<String> {
@@ -279,16 +310,6 @@ fn replacement_warning(preinstalled: &[String], installed: &[String]) -> Option<
              pin that version in python.preinstall"
         )
     })
-}
-
-/// Prevents accidental installs into an environment that other jobs use too. `__pycache__` stays
-/// writable, so modules can still be compiled on their first import.
-fn make_read_only(environment: &Path) -> io::Result<()> {
-    for site_packages in overlay::site_packages_directories(environment) {
-        fs::create_dir_all(site_packages.join("__pycache__"))?;
-        fs::set_permissions(site_packages, Permissions::from_mode(0o555))?;
-    }
-    Ok(())
 }
 
 #[cfg(test)]

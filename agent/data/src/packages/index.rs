@@ -12,12 +12,15 @@ use std::path::{Path, PathBuf};
 pub(super) type Variables = BTreeMap<String, String>;
 
 /// Settings that pip and uv share: the key in `pip.conf`, pip's variable, and uv's variable.
-const EQUIVALENT_SETTINGS: [(&str, &str, &str); 5] = [
+const EQUIVALENT_SETTINGS: [(&str, &str, &str); 8] = [
     ("index-url", "PIP_INDEX_URL", "UV_INDEX_URL"),
     ("extra-index-url", "PIP_EXTRA_INDEX_URL", "UV_EXTRA_INDEX_URL"),
     ("find-links", "PIP_FIND_LINKS", "UV_FIND_LINKS"),
     ("trusted-host", "PIP_TRUSTED_HOST", "UV_INSECURE_HOST"),
     ("cert", "PIP_CERT", "SSL_CERT_FILE"),
+    ("constraint", "PIP_CONSTRAINT", "UV_CONSTRAINT"),
+    ("build-constraint", "PIP_BUILD_CONSTRAINT", "UV_BUILD_CONSTRAINT"),
+    ("timeout", "PIP_DEFAULT_TIMEOUT", "UV_HTTP_TIMEOUT"),
 ];
 /// Variables by which a job replaces the node's index.
 const INDEX_OVERRIDE_VARIABLES: [&str; 4] =
@@ -75,29 +78,6 @@ pub(super) fn apply_node_settings(
     job_specifies_index
 }
 
-/// Translates the job's uv index variables into pip's, and lets pip use the node's index even if it
-/// has no TLS.
-pub(super) fn configure_pip(settings: &PackageSettings, variables: &mut Variables) {
-    let equivalents = UV_INDEX_OVERRIDE_VARIABLES
-        .map(|uv_variable| ("PIP_INDEX_URL", uv_variable))
-        .into_iter()
-        .chain([("PIP_EXTRA_INDEX_URL", "UV_EXTRA_INDEX_URL")]);
-    for (pip_variable, uv_variable) in equivalents {
-        if let Some(value) = variables.get(uv_variable).cloned() {
-            variables.entry(pip_variable.into()).or_insert(value);
-        }
-    }
-    if let Some(after_scheme) = settings.index.as_ref().and_then(|url| url.strip_prefix("http://"))
-    {
-        let authority = after_scheme.split('/').next().unwrap_or(after_scheme);
-        append_to_list(
-            variables,
-            "PIP_TRUSTED_HOST",
-            authority.rsplit('@').next().unwrap_or(authority),
-        );
-    }
-}
-
 /// Expands each `${NAME}` in a text, as installers do.
 pub(super) fn expand_variables(text: &str, variables: &Variables) -> String {
     if !text.contains("${") {
@@ -140,9 +120,17 @@ pub(super) fn configure_uv(
             variables.insert(uv_variable.into(), items.join(separator));
         }
     }
-    if matches!(packages.format, DependencyFormat::Requirements | DependencyFormat::Preinstall) {
-        // pip picks the best version across all indexes. uv must do the same, so that nodes with
-        // either tool build the same environment.
+    // uv ignores these two options in a requirements file.
+    for host in packages.requirements.values_of(&["--trusted-host"]) {
+        append_to_list(variables, "UV_INSECURE_HOST", host);
+    }
+    let has_pre = packages.requirements.values_of(&["--pre"]).next().is_some();
+    if has_pre || variables.get("PIP_PRE").is_some_and(|value| is_true(value)) {
+        variables.entry("UV_PRERELEASE".into()).or_insert_with(|| "allow".into());
+    }
+    use DependencyFormat::{CondaPipList, Preinstall, Requirements};
+    if matches!(packages.format, Requirements | CondaPipList | Preinstall) {
+        // These lists are written for pip, which picks the best version across all indexes.
         variables.entry("UV_INDEX_STRATEGY".into()).or_insert_with(|| "unsafe-best-match".into());
     }
     if !CERTIFICATE_VARIABLES
@@ -155,8 +143,12 @@ pub(super) fn configure_uv(
     let no_index_setting = variables
         .get(PIP_NO_INDEX)
         .or_else(|| pip_config.get("no-index").filter(|_| !job_replaces_uv_index));
-    no_index_setting
-        .is_some_and(|value| matches!(&*value.to_lowercase(), "1" | "true" | "yes" | "on"))
+    no_index_setting.is_some_and(|value| is_true(value))
+}
+
+/// Whether a value turns on a setting of pip.
+fn is_true(value: &str) -> bool {
+    matches!(&*value.to_lowercase(), "1" | "true" | "yes" | "on")
 }
 
 /// The configuration files of pip, in increasing order of precedence.
@@ -174,13 +166,13 @@ fn uv_config_files(home: &Path) -> [PathBuf; 2] {
     ["/etc/uv/uv.toml".into(), home.join(".config/uv/uv.toml")]
 }
 
-/// The system's and the user's pip settings, for translation to uv. Empty if uv has a configuration
-/// file of its own.
-pub(super) fn read_pip_config(home: &Path) -> Variables {
+/// The pip settings of the system, the user and `own_file`, for translation to uv. Empty if uv has
+/// a configuration file of its own.
+pub(super) fn read_pip_config(home: &Path, own_file: Option<PathBuf>) -> Variables {
     if uv_config_files(home).iter().any(|path| path.exists()) {
         return Variables::new();
     }
-    let pip_files = pip_config_files(home);
+    let pip_files: Vec<PathBuf> = pip_config_files(home).into_iter().chain(own_file).collect();
     let texts = pip_files.iter().filter_map(|path| fs::read_to_string(path).ok());
     texts.flat_map(|text| parse_pip_conf(&text)).collect()
 }
@@ -294,22 +286,6 @@ mod tests {
                 "the directory replaces the public index"
             );
         }
-    }
-
-    #[test]
-    fn pip_trusts_the_http_index_of_the_node_and_uses_the_index_named_for_uv() {
-        let trusted_hosts = |index: &str| {
-            let mut job_variables =
-                variables(&[("PIP_TRUSTED_HOST", "a"), ("UV_INDEX_URL", "https://b")]);
-            configure_pip(
-                &PackageSettings { index: Some(index.into()), ..Default::default() },
-                &mut job_variables,
-            );
-            assert_eq!(job_variables["PIP_INDEX_URL"], "https://b");
-            job_variables["PIP_TRUSTED_HOST"].clone()
-        };
-        assert_eq!(trusted_hosts("http://ann:word@mirror:3141/simple"), "a mirror:3141");
-        assert_eq!(trusted_hosts("https://mirror/simple"), "a");
     }
 
     #[test]

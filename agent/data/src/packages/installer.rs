@@ -1,17 +1,23 @@
-//! Builds and runs the commands that install packages: uv if the node has it, otherwise pip, and
-//! conda for conda environment files. These programs are the *installers*.
+//! Builds and runs the commands that install packages: uv, and conda for the conda packages of an
+//! environment file. These programs are the *installers*.
 
 use super::index::{self, Variables};
 use super::overlay::{self, LocalProject};
+use super::pins::Pins;
 use super::process::{self, ProcessOutput};
+use super::pyproject::{PYPROJECT_FILE, Project};
 use super::python::Python;
-use super::request::{DependencyFormat, RequestedPackages, project_requirement};
-use super::{ENVIRONMENT_DIRECTORY, EnvironmentRequest, FailureCause, PackageFailure, diagnosis};
+use super::request::{DependencyFormat, RequestedPackages};
+use super::{
+    ENVIRONMENT_DIRECTORY, EnvironmentRequest, FailureCause, PackageFailure, diagnosis,
+    requirements,
+};
 use std::fs;
 use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use yard_agent_base::cache::compute_key;
+use yard_common::spec::python::PackageFileFormat;
 
 /// Temporary files for the installer. They are created in its working directory, so that relative
 /// `-r` paths in them still resolve: such a path is relative to the file that contains it.
@@ -32,45 +38,33 @@ const BUILD_VARIABLES: [&str; 9] = [
 /// The prefixes of other variables that affect package builds.
 const BUILD_VARIABLE_PREFIXES: [&str; 3] = ["HOROVOD_", "DS_BUILD_", "FLASH_ATTENTION_"];
 /// Variables that name files whose contents affect what is installed.
-const FILE_PATH_VARIABLES: [&str; 7] = [
-    "PIP_CONSTRAINT",
-    "PIP_BUILD_CONSTRAINT",
-    "PIP_CONFIG_FILE",
-    "UV_CONSTRAINT",
-    "UV_BUILD_CONSTRAINT",
-    "UV_OVERRIDE",
-    "UV_CONFIG_FILE",
-];
+const FILE_PATH_VARIABLES: [&str; 5] =
+    ["PIP_CONFIG_FILE", "UV_CONSTRAINT", "UV_BUILD_CONSTRAINT", "UV_OVERRIDE", "UV_CONFIG_FILE"];
 /// The suffixes of variables that hold credentials, which do not affect what is installed.
 const CREDENTIAL_SUFFIXES: [&str; 2] = ["_USERNAME", "_PASSWORD"];
-/// Variables that would make an installer use another Python or other modules, or install outside
-/// the environment.
-const REMOVED_VARIABLES: [&str; 8] = [
-    "PYTHONPATH",
-    "PYTHONHOME",
-    "VIRTUAL_ENV",
-    "CONDA_PREFIX",
-    "UV_PYTHON",
-    "PIP_TARGET",
-    "PIP_PREFIX",
-    "PIP_ROOT",
-];
+/// Variables that would make an installer use another Python or other modules.
+const REMOVED_VARIABLES: [&str; 5] =
+    ["PYTHONPATH", "PYTHONHOME", "VIRTUAL_ENV", "CONDA_PREFIX", "UV_PYTHON"];
 /// The prefixes of the installers' own variables.
 const INSTALLER_VARIABLE_PREFIXES: [&str; 6] =
     ["PIP_", "UV_", "CONDA_CHANNEL", "CONDA_OVERRIDE_", "CONDA_SUBDIR", "MAMBA_CHANNEL"];
 
-/// The installer program that creates environments on this node.
-pub(super) enum InstallerProgram {
-    /// The path of uv, and the interpreter to use.
-    Uv(PathBuf, Python),
-    Pip(Python),
-    /// The path of micromamba, mamba or conda. The environment's own pip installs the `pip:` list.
+/// The programs with which this node creates an environment.
+pub(super) struct Programs {
+    pub(super) uv: PathBuf,
+    pub(super) base: Base,
+}
+
+/// What an environment starts from.
+pub(super) enum Base {
+    Python(Python),
+    /// The path of micromamba, mamba or conda.
     Conda(PathBuf),
 }
 
-/// Installs one set of [`RequestedPackages`], by running an [`InstallerProgram`].
+/// Installs one set of [`RequestedPackages`].
 pub(super) struct Installer<'a> {
-    program: &'a InstallerProgram,
+    programs: &'a Programs,
     pub(super) packages: &'a RequestedPackages,
     request: &'a EnvironmentRequest,
     variables: Variables,
@@ -99,22 +93,18 @@ impl InstallDirs<'_> {
 
 impl<'a> Installer<'a> {
     pub(super) fn new(
-        program: &'a InstallerProgram,
+        programs: &'a Programs,
         packages: &'a RequestedPackages,
         request: &'a EnvironmentRequest,
         mut variables: Variables,
     ) -> Installer<'a> {
         let has_wheel_fallback =
             index::apply_node_settings(&request.settings, packages, &mut variables);
-        let pip_config = index::read_pip_config(&home_directory(&variables));
-        let is_index_disabled = match program {
-            InstallerProgram::Uv(..) => index::configure_uv(packages, &pip_config, &mut variables),
-            InstallerProgram::Pip(_) | InstallerProgram::Conda(_) => {
-                index::configure_pip(&request.settings, &mut variables);
-                false
-            }
-        };
-        Installer { program, packages, request, variables, is_index_disabled, has_wheel_fallback }
+        let own_file =
+            variables.get("PIP_CONFIG_FILE").map(|it| packages.working_directory.join(it));
+        let pip_config = index::read_pip_config(&home_directory(&variables), own_file);
+        let is_index_disabled = index::configure_uv(packages, &pip_config, &mut variables);
+        Installer { programs, packages, request, variables, is_index_disabled, has_wheel_fallback }
     }
 
     /// The inputs of the environment's cache key: everything that the environment depends on.
@@ -133,10 +123,9 @@ impl<'a> Installer<'a> {
         let listed_paths = path_lists.flat_map(|path_list| path_list.split_whitespace());
         let mut files: Vec<PathBuf> =
             listed_paths.map(|path| self.packages.working_directory.join(path)).collect();
-        let program_description = match self.program {
-            InstallerProgram::Uv(_, python) => format!("uv {python:?}"),
-            InstallerProgram::Pip(python) => format!("pip {python:?}"),
-            InstallerProgram::Conda(conda) => {
+        let program_description = match &self.programs.base {
+            Base::Python(python) => format!("{python:?}"),
+            Base::Conda(conda) => {
                 files.extend([".condarc", ".mambarc"].map(|name| home.join(name)));
                 conda.display().to_string()
             }
@@ -165,113 +154,176 @@ impl<'a> Installer<'a> {
         variables.flat_map(|(name, value)| format!("{name}={value}\0").into_bytes()).collect()
     }
 
-    /// Creates the environment, with its conda packages if it has any.
-    pub(super) fn create_environment(&self, dirs: InstallDirs<'_>) -> Result<(), PackageFailure> {
-        let mut command = match self.program {
-            InstallerProgram::Uv(uv, python) => {
-                let mut command = self.base_command(uv, dirs, /* installed_packages */ &[]);
-                command.args(["venv", "--quiet", "--no-project", "--python"]).arg(&python.path);
-                command
+    /// Creates the environment, with its conda packages or else with pip, as `python -m venv` does.
+    pub(super) fn create_environment(
+        &self,
+        dirs: InstallDirs<'_>,
+        pins: &Pins,
+    ) -> Result<(), PackageFailure> {
+        let environment = dirs.cache_entry.join(ENVIRONMENT_DIRECTORY);
+        match &self.programs.base {
+            Base::Python(python) => {
+                let mut command = self.uv_command(&["venv", "-q", "--no-project"], dirs, &[]);
+                command.arg("--python").arg(&python.path).arg(environment);
+                self.run(command, dirs)?;
+                let wheels = python.seed_wheels();
+                let mut command = self.pip_command("install", dirs, &[]);
+                // The job's constraints and indexes are meant for its own packages.
+                command.args(["-q", "--no-config", "--offline", "--no-index"]).args(&wheels);
+                remove_variables(&mut command, |name| {
+                    name.starts_with("UV_") && name != "UV_CACHE_DIR"
+                });
+                if wheels.is_empty() { Ok(()) } else { self.run(command, dirs).map(drop) }
             }
-            InstallerProgram::Pip(python) => {
-                let mut command =
-                    self.base_command(&python.path, dirs, /* installed_packages */ &[]);
-                command.args(["-I", "-m", "venv"]);
-                command
-            }
-            InstallerProgram::Conda(conda) => {
+            Base::Conda(conda) => {
                 let file = dirs.cache_entry.join("environment.yml");
-                let text = self
-                    .packages
-                    .conda
-                    .as_ref()
-                    .map(|conda_file| conda_file.to_yaml_without_pip_list());
+                let text =
+                    self.packages.conda.as_ref().map(|it| it.to_yaml_without_pip_list(&pins.conda));
                 fs::write(&file, text.unwrap_or_default())
                     .map_err(PackageFailure::write_error_at(&file))?;
                 let mut command = self.base_command(conda, dirs, /* installed_packages */ &[]);
-                command.args(["env", "create", "--file"]).arg(file).arg("--prefix");
                 command
+                    .args(["env", "create", "--file"])
+                    .arg(file)
+                    .arg("--prefix")
+                    .arg(environment);
+                self.run(command, dirs).map(drop)
             }
-        };
-        command.arg(dirs.cache_entry.join(ENVIRONMENT_DIRECTORY));
-        self.run(command, dirs).map(drop)
+        }
     }
 
-    /// Installs the requested packages. `installed_packages` lists the packages that the
-    /// environment already has. May return a warning.
+    /// Fails if the project's `uv.lock` does not match its dependencies.
+    pub(super) fn check_lock(&self, dirs: InstallDirs<'_>) -> Result<(), PackageFailure> {
+        let check = || {
+            let mut command = self.uv_command(&["lock", "--locked"], dirs, &[]);
+            command.arg("--python").arg(dirs.python_path());
+            command
+        };
+        // uv also calls a lock file outdated if the node has another index than its author.
+        let mut offline = check();
+        remove_variables(offline.arg("--offline"), |name| {
+            name.starts_with("UV_") && (name.contains("INDEX") || name == "UV_FIND_LINKS")
+        });
+        if offline.output().is_ok_and(|output| output.status.success()) {
+            return Ok(());
+        }
+        self.run_install((&[], &[]), dirs, check).map(drop)
+    }
+
+    /// Installs the requested packages, within `constraints`. `installed_packages` lists the
+    /// packages that the environment already has. May return a warning.
     pub(super) fn install(
         &self,
         dirs: InstallDirs<'_>,
+        constraints: &[String],
         installed_packages: &[String],
     ) -> Result<Option<String>, PackageFailure> {
-        if self.packages.format == DependencyFormat::CondaPipList
-            && self.packages.requirement_lines.is_empty()
-        {
+        let RequestedPackages { format, requirement_lines, package_file, .. } = self.packages;
+        if self.has_only_conda_packages() {
             return Ok(None);
         }
         let make_command = || self.install_command(dirs, installed_packages);
         let (output, warning) =
-            self.run_install(&self.packages.requirement_lines, dirs, make_command)?;
-        // Installers only warn about an unknown extra. Fail instead, or the job would run without
-        // the extra's packages.
-        let mut extras = self
-            .request
-            .options
-            .extras
-            .iter()
-            .filter(|_| self.packages.format == DependencyFormat::PackageProject);
-        match extras.find(|extra| diagnosis::reports_unknown_extra(&output, extra)) {
-            Some(extra) => Err(PackageFailure::job_error(format!(
-                "{} has no extra {extra}",
-                self.packages.package_file
-            ))),
+            self.run_install((requirement_lines, constraints), dirs, make_command)?;
+        // uv only warns about an unknown extra of a package. The job would lack its packages.
+        let extra = diagnosis::unknown_extra(&output, &self.request.options.extras);
+        match extra.filter(|_| *format == DependencyFormat::PackageProject) {
+            Some(extra) => {
+                Err(PackageFailure::job_error(format!("{package_file} has no extra {extra}")))
+            }
             None => Ok(warning),
         }
     }
 
-    /// Installs the job's own projects into a prefix, without their dependencies. May return a
+    /// Installs packages without their dependencies, into `prefix` if there is one. May return a
     /// warning.
-    pub(super) fn install_projects(
+    pub(super) fn install_exactly(
         &self,
         dirs: InstallDirs<'_>,
-        projects: &[LocalProject],
-        prefix: &Path,
+        requirements: impl Iterator<Item = String>,
+        prefix: Option<&Path>,
     ) -> Result<Option<String>, PackageFailure> {
-        let project_lines =
-            projects.iter().map(|project| project.requirement_line(&self.packages.code_directory));
-        let lines: Vec<String> =
-            self.packages.index_lines.iter().cloned().chain(project_lines).collect();
+        let sources = self.packages.requirements.source_options().cloned();
+        let lines: Vec<String> = sources.chain(requirements).collect();
         let installed_packages =
             overlay::installed_distributions(&dirs.cache_entry.join(ENVIRONMENT_DIRECTORY));
         let make_command = || {
             let mut command = self.pip_command("install", dirs, &installed_packages);
-            command.args(["--no-deps", "-r", REQUIREMENTS_FILE, "--prefix"]).arg(prefix);
+            command.args(["--no-deps", "-r", REQUIREMENTS_FILE]);
+            command.args(prefix.into_iter().flat_map(|prefix| [Path::new("--prefix"), prefix]));
             command.args(self.builds_without_isolation().then_some("--no-build-isolation"));
-            // pip would otherwise uninstall a package of the same name from the environment.
-            let pip_flags =
-                ["--ignore-installed", "--no-warn-script-location", "--no-warn-conflicts"];
-            command.args(pip_flags.into_iter().filter(|_| !self.is_uv()));
             command
         };
-        let (_output, warning) = self.run_install(&lines, dirs, make_command)?;
-        Ok(warning)
+        Ok(self.run_install((&lines, &[]), dirs, make_command)?.1)
     }
 
     pub(super) fn uninstall(
         &self,
         dirs: InstallDirs<'_>,
-        names: &[String],
+        projects: &[LocalProject],
     ) -> Result<(), PackageFailure> {
-        if names.is_empty() {
-            return Ok(());
-        }
         let mut command = self.pip_command("uninstall", dirs, /* installed_packages */ &[]);
-        command.args((!self.is_uv()).then_some("--yes")).args(names);
+        command.args(projects.iter().map(|project| &project.name));
         self.run(command, dirs).map(drop)
     }
 
-    fn is_uv(&self) -> bool {
-        matches!(self.program, InstallerProgram::Uv(..))
+    /// The installed packages that can be pinned: those from an index or a git repository.
+    pub(super) fn freeze(&self, dirs: InstallDirs<'_>) -> Result<Vec<String>, PackageFailure> {
+        if self.has_only_conda_packages() && self.packages.preinstall.is_none() {
+            return Ok(Vec::new());
+        }
+        let mut lines = self.list(self.pip_command("freeze", dirs, &[]))?;
+        lines.retain(|line| !line.contains("://") || line.contains(" @ git+"));
+        Ok(lines)
+    }
+
+    /// The versions that the package file allows, as lines of a constraints file.
+    pub(super) fn version_constraints(
+        &self,
+        dirs: InstallDirs<'_>,
+    ) -> Result<Vec<String>, PackageFailure> {
+        if self.packages.format != DependencyFormat::UvLock {
+            return Ok(self.packages.version_constraints.clone());
+        }
+        let mut command = self.uv_command(&["export", "--frozen", "--no-hashes"], dirs, &[]);
+        command.args(self.selection_flags());
+        let lines = self.list(command)?.into_iter().filter(|line| !line.contains('#'));
+        Ok(lines.filter_map(|line| requirements::to_constraint(&line)).collect())
+    }
+
+    /// Runs a command of uv that prints a list.
+    fn list(&self, mut command: Command) -> Result<Vec<String>, PackageFailure> {
+        let output = command.arg("--color=never").stdin(Stdio::null()).output();
+        let output = output.map_err(|error| PackageFailure::node_error(format!("uv: {error}")))?;
+        if !output.status.success() {
+            return Err(diagnosis::diagnose(
+                self.packages,
+                &String::from_utf8_lossy(&output.stderr),
+            ));
+        }
+        Ok(String::from_utf8_lossy(&output.stdout).lines().map(String::from).collect())
+    }
+
+    /// The minor version of the node's interpreter; empty if conda provides one.
+    pub(super) fn python_version(&self) -> &str {
+        match &self.programs.base {
+            Base::Python(python) => python.minor_version(),
+            Base::Conda(_) => "",
+        }
+    }
+
+    fn has_only_conda_packages(&self) -> bool {
+        self.packages.format == DependencyFormat::CondaPipList
+            && self.packages.requirement_lines.is_empty()
+    }
+
+    /// The job's extras and groups, as flags of uv.
+    fn selection_flags(&self) -> impl Iterator<Item = String> {
+        let options = &self.request.options;
+        let is_in_requirement = self.packages.format == DependencyFormat::PackageProject;
+        let extras = options.extras.iter().filter(move |_| !is_in_requirement);
+        let groups = options.groups.iter().map(|name| format!("--group={name}"));
+        extras.map(|name| format!("--extra={name}")).chain(groups)
     }
 
     /// Whether build isolation is off, so that builds can import the environment's packages. The
@@ -283,59 +335,62 @@ impl<'a> Installer<'a> {
     }
 
     fn install_command(&self, dirs: InstallDirs<'_>, installed_packages: &[String]) -> Command {
-        let packages = self.packages;
-        let options = &self.request.options;
-        let extras = options.extras.iter().map(|name| format!("--extra={name}"));
-        let groups = options.groups.iter().map(|name| format!("--group={name}"));
-        let mut command = match (self.program, packages.format) {
-            (InstallerProgram::Uv(uv, python), DependencyFormat::UvLock) => {
-                let mut sync_command = self.base_command(uv, dirs, installed_packages);
-                sync_command.args(["sync", "--frozen", "--inexact", "--python"]).arg(&python.path);
-                sync_command
-            }
-            _ => self.pip_command("install", dirs, installed_packages),
+        let RequestedPackages { format, package_file, working_directory, .. } = self.packages;
+        let mut command = if *format == DependencyFormat::UvLock {
+            let mut sync =
+                self.uv_command(&["sync", "--frozen", "--inexact"], dirs, installed_packages);
+            sync.arg("--python").arg(dirs.python_path());
+            sync
+        } else {
+            let mut install = self.pip_command("install", dirs, installed_packages);
+            install.args(["-c", CONSTRAINTS_FILE]);
+            install
         };
-        match packages.format {
-            DependencyFormat::Requirements => command.args(["-r", &packages.package_file]),
-            DependencyFormat::Preinstall => {
-                command.args(["-r", REQUIREMENTS_FILE, "-c", CONSTRAINTS_FILE])
-            }
-            DependencyFormat::UvLock => command.args(extras).args(groups),
-            // uv reads the project itself, so that its `[tool.uv.sources]` apply.
-            DependencyFormat::PackageProject if self.is_uv() => {
-                command.args(["-e", &project_requirement(&options.extras)]).args(groups)
-            }
-            DependencyFormat::ProjectDependencies if self.is_uv() => {
-                command.args(["-r", "pyproject.toml"]).args(extras).args(groups)
-            }
-            DependencyFormat::PackageProject
-            | DependencyFormat::ProjectDependencies
-            | DependencyFormat::CondaPipList => command.args(["-r", REQUIREMENTS_FILE]),
+        let extras = self.request.options.extras.join(",");
+        let project = if extras.is_empty() { ".".into() } else { format!(".[{extras}]") };
+        let names_lock = PackageFileFormat::of(package_file) == PackageFileFormat::Lock;
+        // A file with only dependency groups is no project to uv.
+        let has_only_groups = || {
+            !self.request.options.groups.is_empty()
+                && !Project::read(working_directory).has_metadata()
         };
+        command.args(match format {
+            DependencyFormat::Requirements => vec!["-r", package_file],
+            DependencyFormat::Preinstall | DependencyFormat::CondaPipList => {
+                vec!["-r", REQUIREMENTS_FILE]
+            }
+            DependencyFormat::UvLock if names_lock => Vec::new(),
+            DependencyFormat::UvLock => vec!["--no-default-groups"],
+            DependencyFormat::PackageProject => vec!["-e", &project],
+            DependencyFormat::ProjectDependencies if has_only_groups() => Vec::new(),
+            DependencyFormat::ProjectDependencies => vec!["-r", PYPROJECT_FILE],
+        });
+        command.args(self.selection_flags().filter(|_| *format != DependencyFormat::Preinstall));
         command.args(self.builds_without_isolation().then_some("--no-build-isolation"));
-        // `external_files` are packages on the node, outside the job's code. Without `--refresh`,
-        // uv would reuse its earlier build of such a directory.
-        command.args((self.is_uv() && !packages.external_files.is_empty()).then_some("--refresh"));
+        // uv would reuse its earlier build of a directory outside the job's code.
+        command.args(self.packages.requirements.has_external_package.then_some("--refresh"));
         command
     }
 
-    /// Builds a `uv pip` or `pip` command. With `-I`, Python imports nothing from the job's code.
-    /// The empty `--target` overrides a target in a configuration file.
     fn pip_command(
         &self,
         subcommand: &str,
         dirs: InstallDirs<'_>,
-        installed_packages: &[String],
+        installed: &[String],
     ) -> Command {
-        if let InstallerProgram::Uv(uv, _) = self.program {
-            let mut command = self.base_command(uv, dirs, installed_packages);
-            command.args(["pip", subcommand, "--python"]).arg(dirs.python_path());
-            return command;
-        }
-        let mut command = self.base_command(&dirs.python_path(), dirs, installed_packages);
+        let mut command = self.uv_command(&["pip", subcommand, "--python"], dirs, installed);
+        command.arg(dirs.python_path());
         command
-            .args(["-I", "-m", "pip", subcommand])
-            .args((subcommand == "install").then_some("--target="));
+    }
+
+    fn uv_command(
+        &self,
+        arguments: &[&str],
+        dirs: InstallDirs<'_>,
+        installed: &[String],
+    ) -> Command {
+        let mut command = self.base_command(&self.programs.uv, dirs, installed);
+        command.args(arguments);
         command
     }
 
@@ -365,17 +420,12 @@ impl<'a> Installer<'a> {
         let download_path = |name: &str| dirs.downloads.join(name).to_string_lossy().into_owned();
         let defaults = [
             ("UV_CACHE_DIR", download_path(&format!("uv{cache_suffix}"))),
-            ("PIP_CACHE_DIR", download_path(&format!("pip{cache_suffix}"))),
             ("CONDA_PKGS_DIRS", download_path("conda")),
             ("MAMBA_ROOT_PREFIX", download_path("mamba")),
             ("CONDA_ALWAYS_YES", "true".into()),
             ("MAMBA_ALWAYS_YES", "true".into()),
             ("CONDA_REGISTER_ENVS", "false".into()),
             ("UV_NO_PROGRESS", "1".into()),
-            ("PIP_PROGRESS_BAR", "off".into()),
-            ("PIP_NO_INPUT", "1".into()),
-            ("PIP_DISABLE_PIP_VERSION_CHECK", "1".into()),
-            ("PIP_ROOT_USER_ACTION", "ignore".into()),
             ("NO_COLOR", "1".into()),
         ];
         command.envs(defaults.into_iter().filter(|(name, _)| !self.variables.contains_key(*name)));
@@ -385,7 +435,7 @@ impl<'a> Installer<'a> {
             self.variables.get("UV_LINK_MODE").filter(|link_mode| *link_mode != "symlink");
         command.env("UV_LINK_MODE", link_mode.map_or("hardlink", String::as_str));
         let environment = dirs.cache_entry.join(ENVIRONMENT_DIRECTORY);
-        command.env("UV_PROJECT_ENVIRONMENT", &environment).env("PIP_USER", "0");
+        command.env("UV_PROJECT_ENVIRONMENT", &environment).env("UV_PYTHON_DOWNLOADS", "never");
         for name in REMOVED_VARIABLES {
             command.env_remove(name);
         }
@@ -395,19 +445,16 @@ impl<'a> Installer<'a> {
         command
     }
 
-    /// Writes `lines` to `REQUIREMENTS_FILE` and the version constraints to `CONSTRAINTS_FILE`, and
+    /// Writes `lines` to `REQUIREMENTS_FILE` and `constraints` to `CONSTRAINTS_FILE`, and
     /// runs an install command that may read them. Returns the tail of the command's output, and an
     /// optional warning.
     fn run_install(
         &self,
-        lines: &[String],
+        (lines, constraints): (&[String], &[String]),
         dirs: InstallDirs<'_>,
         make_command: impl Fn() -> Command,
     ) -> Result<(String, Option<String>), PackageFailure> {
-        let files = [
-            (REQUIREMENTS_FILE, lines),
-            (CONSTRAINTS_FILE, &self.packages.version_constraints[..]),
-        ];
+        let files = [(REQUIREMENTS_FILE, lines), (CONSTRAINTS_FILE, constraints)];
         let files = files.map(|(name, lines)| (self.packages.working_directory.join(name), lines));
         for (path, lines) in &files {
             fs::write(path, lines.join("\n") + "\n")
@@ -420,11 +467,9 @@ impl<'a> Installer<'a> {
         };
         let result = match run(self.is_index_disabled) {
             // The node may have no network, so retry with only the directory of wheels in its
-            // `packages.index`. pip does that automatically, but uv does not.
+            // `packages.index`.
             Err(failure)
-                if self.has_wheel_fallback
-                    && self.is_uv()
-                    && failure.cause == FailureCause::IndexUnreachable =>
+                if self.has_wheel_fallback && failure.cause == FailureCause::IndexUnreachable =>
             {
                 let warning =
                     format!("{}; the node's packages.index was used instead", failure.message);
@@ -456,17 +501,7 @@ impl<'a> Installer<'a> {
                 cause,
             });
         }
-        let diagnose = |output: &str| diagnosis::diagnose(self.packages, output);
-        let mut failure = diagnose(&output);
-        // If pip finds no versions of a package, the real cause may be a failing index, which is
-        // not the job's fault.
-        if let Some(requirement) =
-            diagnosis::requirement_without_versions(&output).filter(|_| failure.is_job_error())
-        {
-            let verbose_failure =
-                self.query_index_verbosely(requirement, dirs).map(|output| diagnose(&output));
-            failure = verbose_failure.filter(|failure| !failure.is_job_error()).unwrap_or(failure);
-        }
+        let mut failure = diagnosis::diagnose(self.packages, &output);
         let has_node_index = self.request.settings.index.is_some();
         if self.packages.format == DependencyFormat::UvLock
             && has_node_index
@@ -477,19 +512,13 @@ impl<'a> Installer<'a> {
         }
         Err(failure)
     }
+}
 
-    /// Queries the job's indexes for one package, since pip reports a failing index only with
-    /// `-vv`. No downloaded code is run.
-    fn query_index_verbosely(&self, requirement: &str, dirs: InstallDirs<'_>) -> Option<String> {
-        let directory = self.packages.code_directory.with_file_name("pip-download");
-        let requirements_path = directory.join("requirements.txt");
-        let lines = self.packages.index_lines.iter().map(String::as_str).chain([requirement]);
-        fs::create_dir_all(&directory).ok()?;
-        fs::write(&requirements_path, lines.collect::<Vec<_>>().join("\n") + "\n").ok()?;
-        let mut download = self.pip_command("download", dirs, /* installed_packages */ &[]);
-        download.args(["-vv", "--no-deps", "--only-binary=:all:", "-r"]).arg(requirements_path);
-        let output = download.arg("--dest").arg(directory).stdin(Stdio::null()).output().ok()?;
-        Some(String::from_utf8_lossy(&output.stdout).into_owned())
+/// Removes the matching variables from those that a command was given.
+fn remove_variables(command: &mut Command, matches: impl Fn(&str) -> bool) {
+    let names = command.get_envs().map(|(name, _)| name.to_string_lossy().into_owned());
+    for name in names.filter(|name| matches(name)).collect::<Vec<_>>() {
+        command.env_remove(name);
     }
 }
 

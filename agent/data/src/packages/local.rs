@@ -15,8 +15,8 @@ const ARCHIVE_EXTENSIONS: [&str; 5] = [".whl", ".tar.gz", ".zip", ".tar.bz2", ".
 /// because its code is imported in place.
 const METADATA_FILES: [&str; 3] = ["pyproject.toml", "setup.py", "setup.cfg"];
 
-/// The files of an editable install that affect the environment.
-pub(super) fn editable_metadata_files(path: &Path) -> Vec<PathBuf> {
+/// The metadata files that a project may have.
+pub(super) fn metadata_files(path: &Path) -> Vec<PathBuf> {
     METADATA_FILES.iter().map(|name| path.join(name)).collect()
 }
 
@@ -44,7 +44,7 @@ pub(super) fn fingerprint(root: &Path) -> String {
     lines.join("\n")
 }
 
-pub(super) fn is_archive(name: &str) -> bool {
+fn is_archive(name: &str) -> bool {
     ARCHIVE_EXTENSIONS.iter().any(|extension| name.ends_with(extension))
 }
 

@@ -1,17 +1,18 @@
 //! Python environments of jobs. Dependencies are installed once for a Unix account and cached for
-//! its next jobs (`yard_agent_base::cache`). Projects that are part of the job's code are installed
-//! for each job, into an *overlay*: an installation prefix in its scratch directory
-//! (docs/adr/software.md).
+//! its next jobs (`yard_agent_base::cache`). Each attempt has its own *overlay* on that
+//! environment, with the projects of the job's code and with its writes (docs/adr/software.md).
 //!
 //! The program `yard python-packages` does this as the job's user and in the ranks' sandbox,
 //! because installing a package runs its code.
 //!
-//! - `request` reads the job's package list; `requirements`, `pyproject` and `conda` parse it.
-//! - `local` fingerprints packages that come from local files. `python` selects the interpreter.
-//! - `index` decides where packages come from, so that pip and uv agree.
+//! - `request` finds what the job's package list depends on, with `requirements`, `pyproject`,
+//!   `conda` and `text_file`. `local` fingerprints packages that come from files.
+//! - `python` selects the interpreter, and `index` where packages come from.
+//! - `pins` makes all environments of a job have the same versions.
 //! - `environment` finds or creates the cached environment, and `overlay` holds the job's projects.
 //! - `snapshot` saves an overlay for the next job with the same code.
-//! - `installer` builds the commands of uv, pip and conda, and `process` runs them.
+//! - `private` copies an environment where no overlay file system can be mounted.
+//! - `installer` builds the commands of uv and conda, and `process` runs them.
 //! - `activation` describes how the job's processes enter the prepared environment.
 //! - `diagnosis` summarizes an installer's failure in one line, and blames the job or the node.
 //!
@@ -28,34 +29,48 @@ mod inherited;
 mod installer;
 mod local;
 mod overlay;
+mod pins;
+mod private;
 mod process;
 mod pyproject;
 mod python;
 mod request;
 mod requirements;
 mod snapshot;
+mod text_file;
 
 pub use activation::Activation;
 pub use inherited::InheritedVariables;
+pub use pins::PinsReply;
 
-use environment::EnvironmentBuilder;
+use environment::{EnvironmentBuilder, ReadyEnvironment};
 use index::Variables;
-use installer::{Installer, InstallerProgram};
+use installer::{Base, Installer, Programs};
 use minicbor::{Decode, Encode};
+use overlay::Overlay;
+use pins::Pins;
+use python::PythonSearch;
 use request::RequestedPackages;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
-use yard_agent_base::cache::{ResponseWriter, read_request};
+use yard_agent_base::cache::{
+    DOWNLOADS_KEY, LockedEntry, ResponseWriter, compute_key, read_request,
+};
 use yard_agent_base::prepare_error::EXIT_JOB_ERROR;
+use yard_agent_base::shim_dir::PYTHON_OVERLAY_DIR;
 use yard_common::spec::python::PythonOptions;
 use yard_core::command::{Capability, capability};
 
 /// The directory of the environment, within its entry of the cache.
 pub const ENVIRONMENT_DIRECTORY: &str = "env";
+/// The directory of an overlay that has the layout of an environment.
+pub const OVERLAY_FILES: &str = "files";
 /// The exit code that reports that the installer was killed by SIGKILL. The shim determines the
 /// cause of the kill.
 const EXIT_KILLED: u8 = 137;
+const NO_UV_MESSAGE: &str =
+    "uv not found; put it next to yard, there or on the coordinators (`pip install uv` has it)";
 /// The programs that create environments.
 pub const ENVIRONMENT_PROGRAMS: [&str; 5] =
     ["uv", "python3", CONDA_PROGRAMS[0], CONDA_PROGRAMS[1], CONDA_PROGRAMS[2]];
@@ -102,6 +117,12 @@ pub struct EnvironmentRequest {
     /// The job's Python options.
     #[n(6)]
     pub options: PythonOptions,
+    /// The shim's directory, which has the attempt's overlay and the agent's socket for pins.
+    #[n(7)]
+    pub shim_directory: String,
+    /// Where uv is searched if the job's own `PATH` has none.
+    #[n(8)]
+    pub uv_search_path: String,
 }
 
 /// Why the environment could not be prepared.
@@ -139,6 +160,7 @@ impl PackageFailure {
         PackageFailure { message: message.into(), cause: FailureCause::Node }
     }
 
+    #[cfg(test)]
     fn is_job_error(&self) -> bool {
         self.cause == FailureCause::Job
     }
@@ -165,6 +187,15 @@ pub fn python_packages_main() -> ExitCode {
     }
 }
 
+/// Runs `yard python-copy`, which completes an overlay's `files` to a copy of an environment.
+#[must_use]
+pub fn python_copy_main(environment: &Path, files: &Path) -> ExitCode {
+    let result = private::copy_environment(environment, files);
+    let result =
+        result.inspect_err(|error| eprintln!("python: cannot copy the environment: {error}"));
+    if result.is_ok() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+}
+
 fn prepare_environment(
     request: &EnvironmentRequest,
     response: &mut ResponseWriter,
@@ -186,69 +217,119 @@ fn prepare_environment(
         &request.options,
         &variables,
     )?;
-    let uv = find_program("uv", variables.get("PATH").map_or("", String::as_str));
-    let (installer_program, warning) =
-        select_installer_program(&packages, uv.clone(), &variables, &request.node)?;
-    let new_installer =
-        |packages| Installer::new(&installer_program, packages, request, variables.clone());
-    let builder = EnvironmentBuilder {
-        request,
-        main_installer: new_installer(&packages),
-        // Installs the packages of `python.preinstall`, before all others.
-        preinstaller: packages.preinstall.as_deref().map(new_installer),
-    };
-    let environment = builder.prepare(response).map_err(|mut failure| {
-        failure.message.extend(warning.iter().map(|warning| format!("; {warning}")));
-        failure
+    let search_path = variables.get("PATH").map_or("", String::as_str);
+    let uv = find_program("uv", &format!("{search_path}:{}", request.uv_search_path));
+    let cache = Path::new(&request.cache_directory);
+    let downloads = LockedEntry::lock_shared(cache, DOWNLOADS_KEY)
+        .and_then(|downloads| downloads.mark_used_and_complete().map(|()| downloads))
+        .map_err(PackageFailure::write_error_at(cache))?;
+    let overlay_directory = Path::new(&request.shim_directory).join(PYTHON_OVERLAY_DIR);
+    let overlay = Overlay { code_directory: &code_directory, directory: &overlay_directory };
+    let environment = agree_on_environment(request, &packages, |pins| {
+        let (programs, warning) = select_programs(
+            (request, &packages),
+            uv.clone(),
+            &variables,
+            (pins, downloads.path()),
+        )?;
+        let new_installer =
+            |packages| Installer::new(&programs, packages, request, variables.clone());
+        let builder = EnvironmentBuilder {
+            request,
+            main_installer: new_installer(&packages),
+            preinstaller: packages.preinstall.as_deref().map(new_installer),
+            overlay: &overlay,
+            downloads: downloads.path(),
+            pins,
+        };
+        let mut environment = builder.prepare(response)?;
+        environment.warnings.extend(warning);
+        Ok(environment)
     })?;
     let mut activation = match &packages.conda {
         Some(conda_file) => conda_file.compute_activation(&environment.directory, &variables)?,
         None => Activation::default(),
     };
-    activation.warnings.extend(warning.into_iter().chain(environment.warnings));
+    activation.warnings = environment.warnings;
     activation.packages = overlay::installed_distributions(&environment.directory);
     activation.packages.truncate(yard_metrics::limits::PACKAGE_NAMES_MAX);
-    let overlay = overlay::Overlay::for_code_directory(&code_directory);
-    overlay.activate(&environment.directory, uv.as_deref(), &request.options, &mut activation)?;
+    if let Some(uv) = &uv {
+        let directories = (&*environment.directory, &*packages.working_directory);
+        overlay.write_wrappers(directories, uv, &request.options, &mut activation)?;
+    }
     let response_error =
         |error| PackageFailure::node_error(format!("cannot report the environment: {error}"));
     response.write_line(&activation.to_line()).map_err(response_error)
 }
 
-/// Selects the program that creates the environment. Also returns a warning if its Python is not
-/// the requested version.
-fn select_installer_program(
+/// Returns an environment with the job's pins, which the first node to finish one decides.
+/// `prepare` finds or creates an environment, with the given pins if there are any.
+fn agree_on_environment(
+    request: &EnvironmentRequest,
     packages: &RequestedPackages,
-    uv: Option<PathBuf>,
-    variables: &Variables,
-    node: &str,
-) -> Result<(InstallerProgram, Option<String>), PackageFailure> {
-    let search_path = variables.get("PATH").map_or("", String::as_str);
-    if packages.conda.is_some() {
-        let conda = CONDA_PROGRAMS
-            .iter()
-            .find_map(|name| find_program(name, search_path))
-            .ok_or_else(|| {
-                let reason =
-                    format!("node {node} has no micromamba, mamba or conda in {search_path}");
-                PackageFailure::job_error(format!("{reason}; add its directory to env.PATH"))
-            })?;
-        return Ok((InstallerProgram::Conda(conda), None));
+    mut prepare: impl FnMut(Option<&Pins>) -> Result<ReadyEnvironment, PackageFailure>,
+) -> Result<ReadyEnvironment, PackageFailure> {
+    let shim_dir = Path::new(&request.shim_directory);
+    let reply = pins::exchange(shim_dir, /* proposal */ None)?;
+    if let Some(pins) = Pins::from_text(&reply.pinned) {
+        return prepare(Some(&pins));
     }
-    let version_request = python::VersionRequest::read(packages, variables)?;
-    let (python, warning) =
-        python::find_interpreter(&version_request, search_path, uv.as_deref(), node)?;
-    match (uv, packages.uv_required_by) {
-        (Some(uv), _) => Ok((InstallerProgram::Uv(uv, python), warning)),
-        (None, None) => Ok((InstallerProgram::Pip(python), warning)),
-        (None, Some(feature)) => Err(PackageFailure::job_error(format!(
-            "{feature} needs uv, which node {node} does not have"
-        ))),
+    // A local project may compute its requirements from any file of the code.
+    let inputs = |has_local_projects: bool| {
+        let options = format!("{:?} {:?}", request.options, std::env::var_os("UV_PYTHON"));
+        let parts = packages.cache_key_parts.iter().chain([&options]).map(String::as_bytes);
+        compute_key(parts.chain(has_local_projects.then_some(&request.code_hash[..])))
+    };
+    let inherited = Pins::from_text(&reply.inherited);
+    let inherited = inherited.filter(|pins| [false, true].map(inputs).contains(&pins.inputs));
+    let environment = prepare(inherited.as_ref())?;
+    let proposal =
+        Pins { inputs: inputs(environment.has_local_projects), ..environment.pins.clone() };
+    match Pins::from_text(&pins::exchange(shim_dir, Some(&proposal))?.pinned) {
+        Some(pins) if !pins.has_same_versions(&proposal) => {
+            println!("another node of the job has other versions; installing those");
+            prepare(Some(&pins))
+        }
+        Some(_) | None => Ok(environment),
     }
 }
 
-/// Finds an executable in the job's search path.
-fn find_program(name: &str, search_path: &str) -> Option<PathBuf> {
+/// Selects the programs that create the environment. May return a warning about its Python.
+fn select_programs(
+    (request, packages): (&EnvironmentRequest, &RequestedPackages),
+    uv: Option<PathBuf>,
+    variables: &Variables,
+    (pins, downloads): (Option<&Pins>, &Path),
+) -> Result<(Programs, Option<String>), PackageFailure> {
+    let (node, search_path) = (&request.node, variables.get("PATH").map_or("", String::as_str));
+    let needs_uv = packages.preinstall.is_some()
+        || packages.conda.as_ref().is_none_or(|file| !file.pip_lines.is_empty());
+    let uv = uv.or((!needs_uv).then(PathBuf::new));
+    let uv =
+        uv.ok_or_else(|| PackageFailure::job_error(format!("node {node}: {NO_UV_MESSAGE}")))?;
+    if packages.conda.is_some() {
+        let conda = CONDA_PROGRAMS.iter().find_map(|name| find_program(name, search_path));
+        let conda = conda.ok_or_else(|| {
+            let reason = format!("node {node} has no micromamba, mamba or conda in {search_path}");
+            PackageFailure::job_error(format!("{reason}; add its directory to env.PATH"))
+        })?;
+        return Ok((Programs { uv, base: Base::Conda(conda) }, None));
+    }
+    let search =
+        PythonSearch { packages, variables, uv: &uv, uv_cache: downloads.join("uv"), node };
+    let (python, warning) = search.find(pins.map(|pins| &*pins.python))?;
+    Ok((Programs { uv, base: Base::Python(python) }, warning))
+}
+
+/// Where a node has uv: in its `job_path`, or else next to `yard`.
+#[must_use]
+pub fn uv_search_path(job_search_path: &str, yard_executable: impl AsRef<Path>) -> String {
+    format!("{job_search_path}:{}", yard_executable.as_ref().with_file_name("").display())
+}
+
+/// Finds an executable in a search path.
+#[must_use]
+pub fn find_program(name: &str, search_path: &str) -> Option<PathBuf> {
     which::which_in_global(name, Some(search_path)).ok()?.find(|path| path.is_absolute())
 }
 
@@ -262,25 +343,17 @@ pub fn capabilities(locate: impl Fn(&str) -> Option<String>) -> [Capability; 4] 
         unavailable_reason: result.as_ref().err().map(|reason| reason.as_str().into()),
         details: result.unwrap_or_default().into(),
     };
-    let uv_path = uv.clone().ok_or("uv not found in job_path (agent.toml): install it".into());
-    let installer_path = match (uv, python) {
-        (_, None) => Err("python3 not found in job_path (agent.toml): install it".into()),
-        (Some(uv), Some(_)) => Ok(uv),
-        (None, Some(python)) => {
-            if python::lacks_ensurepip(Path::new(&python)) {
-                Err("python3 has no ensurepip module: install python3-venv or uv".into())
-            } else {
-                Ok(python)
-            }
-        }
+    let installer_path = match python {
+        Some(_) => uv.ok_or(NO_UV_MESSAGE.into()),
+        None => Err("python3 not found in job_path (agent.toml): install it".into()),
     };
     let conda = CONDA_PROGRAMS.into_iter().find_map(&locate);
     let no_conda_reason =
         "no micromamba, mamba or conda found in job_path (agent.toml): install one";
     [
-        capability(capability::PACKAGES, installer_path),
+        capability(capability::PACKAGES, installer_path.clone()),
         capability(capability::PACKAGES_CONDA, conda.ok_or(no_conda_reason.into())),
-        capability(capability::PACKAGES_LOCKED, uv_path),
+        capability(capability::PACKAGES_LOCKED, installer_path),
         capability(capability::PACKAGES_OPTIONS, Ok(String::new())),
     ]
 }

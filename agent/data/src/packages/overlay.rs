@@ -1,24 +1,25 @@
-//! The overlay: the job-specific part of a Python environment, with the projects that are installed
-//! from the job's code.
+//! The *overlay*: the attempt's own layer of its Python environment. It starts with the projects
+//! that are installed from the job's code, and later receives the job's writes.
 //!
-//! The overlay is an installation prefix next to the code directory. A `.pth` file in the cached
-//! environment adds the overlay to `sys.path`, so that environment's console scripts use the
-//! overlay too.
+//! ```text
+//! files/   an installation prefix: mounted over the cached environment, or completed to a copy
+//! bin/     wrappers that precede the environment's programs
+//! ```
 
-use super::{Activation, PackageFailure, local, pyproject, requirements};
+use super::pyproject::Project;
+use super::{Activation, OVERLAY_FILES, PackageFailure, local};
 use minicbor::{Decode, Encode};
-use std::os::unix::fs::{PermissionsExt, symlink};
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 use yard_common::spec::python::PythonOptions;
 use yard_common::spec::shell_quote;
 
-/// The variable by which the cached environment finds the overlay.
-const OVERLAY_VARIABLE: &str = "YARD_PYTHON_OVERLAY";
 /// The body of a wrapper script that makes `uv run` use the prepared environment.
 const UV_WRAPPER: &str = include_str!("uv_wrapper.sh");
-/// The metadata fields that declare a distribution's requirements.
-const REQUIREMENT_FIELDS: [&str; 3] = ["Requires-Dist:", "Requires-Python:", "Provides-Extra:"];
+/// The metadata fields that determine which packages a distribution needs.
+const REQUIREMENT_FIELDS: [&str; 4] =
+    ["Name:", "Requires-Dist:", "Requires-Python:", "Provides-Extra:"];
 
 /// A project that is installed from a directory of the job's code.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
@@ -26,171 +27,91 @@ pub(super) struct LocalProject {
     /// The project's directory, relative to the code directory.
     #[n(0)]
     pub(super) path: String,
-    /// The line of the job's requirements file that names the project; `None` if the project comes
-    /// from a file such as `pyproject.toml`, or was discovered by the installer.
+    /// The name of its distribution.
     #[n(1)]
-    pub(super) requirements_file_line: Option<String>,
+    pub(super) name: String,
     #[n(2)]
     pub(super) is_editable: bool,
 }
 
-/// The overlay of one job.
-pub(super) struct Overlay {
-    /// The job's code directory.
-    code_directory: PathBuf,
-    /// The installation prefix that holds the overlay.
-    prefix: PathBuf,
-}
-
-/// The metadata files of a project that is installed in the overlay.
-struct ProjectMetadata {
-    /// The text of its `METADATA` or `PKG-INFO`.
-    core_metadata: String,
-    /// The text of its `requires.txt`; empty unless the project is an egg.
-    egg_requirements: String,
+/// The overlay of one attempt.
+pub(super) struct Overlay<'a> {
+    pub(super) code_directory: &'a Path,
+    pub(super) directory: &'a Path,
 }
 
 impl LocalProject {
     /// The line of a requirements file that installs this project.
     pub(super) fn requirement_line(&self, code_directory: &Path) -> String {
         let flag = if self.is_editable { "-e " } else { "" };
-        let from_path = || format!("{flag}{}", local::file_url(&code_directory.join(&self.path)));
-        self.requirements_file_line.clone().unwrap_or_else(from_path)
+        format!("{flag}{}", local::file_url(&code_directory.join(&self.path)))
     }
 }
 
-impl Overlay {
-    /// The overlay of the job with this code directory. Creates nothing.
-    pub(super) fn for_code_directory(code_directory: &Path) -> Overlay {
-        Overlay {
-            code_directory: code_directory.into(),
-            prefix: code_directory.with_file_name("python"),
-        }
-    }
-
-    pub(super) fn path(&self) -> &Path {
-        &self.prefix
+impl Overlay<'_> {
+    pub(super) fn prefix(&self) -> PathBuf {
+        self.directory.join(OVERLAY_FILES)
     }
 
     pub(super) fn clear(&self) -> io::Result<()> {
-        if self.prefix.exists() { fs::remove_dir_all(&self.prefix) } else { Ok(()) }
-    }
-
-    pub(super) fn create(&self) -> io::Result<()> {
-        fs::create_dir_all(self.prefix.join("lib"))?;
-        // Some Linux distributions install compiled modules in `lib64`.
-        symlink("lib", self.prefix.join("lib64"))
-    }
-
-    /// Lets Python import the projects that pip installed with `setup.py develop`. With `--prefix`,
-    /// setuptools writes an `.egg-link` file for each, but no `.pth` file.
-    pub(super) fn write_pth_files_for_egg_links(&self) -> io::Result<()> {
-        for link in site_packages_entries(&self.prefix, "egg-link") {
-            fs::write(link.with_extension("yard.pth"), read_first_line(&link) + "\n")?;
-        }
-        Ok(())
-    }
-
-    /// The names of the installed projects.
-    pub(super) fn project_names(&self) -> Vec<String> {
-        let name_in = |core_metadata: &String| {
-            core_metadata
-                .lines()
-                .find_map(|line| Some(line.strip_prefix("Name:")?.trim().to_string()))
-        };
-        self.read_metadata()
-            .iter()
-            .filter_map(|metadata| name_in(&metadata.core_metadata))
-            .collect()
+        let remove = |path: PathBuf| fs::remove_file(&path).or_else(|_| fs::remove_dir_all(&path));
+        fs::read_dir(self.prefix())?.try_for_each(|entry| remove(entry?.path()))
     }
 
     /// A text with all properties of the installed projects that determine their dependencies. It
     /// does not contain the job's directory, so it can be compared between jobs.
     pub(super) fn installed_projects_fingerprint(&self, projects: &[LocalProject]) -> String {
-        let mut lines = self.project_names();
-        for ProjectMetadata { core_metadata, egg_requirements } in self.read_metadata() {
-            let headers = core_metadata.lines().take_while(|line| !line.is_empty());
-            let requirements =
-                headers.filter(|line| REQUIREMENT_FIELDS.iter().any(|name| line.starts_with(name)));
-            lines.extend(requirements.map(String::from).chain([egg_requirements]));
+        let mut lines = Vec::new();
+        for dist_info in dist_infos(&self.prefix()) {
+            let metadata = fs::read(dist_info.join("METADATA")).unwrap_or_default();
+            let metadata = String::from_utf8_lossy(&metadata);
+            let headers = metadata.lines().take_while(|line| !line.is_empty());
+            let is_relevant =
+                |line: &&str| REQUIREMENT_FIELDS.iter().any(|it| line.starts_with(it));
+            lines.extend(headers.filter(is_relevant).map(String::from));
         }
-        lines.extend(projects.iter().map(|project| {
-            pyproject::dependency_fingerprint(&self.code_directory.join(&project.path))
-        }));
+        for LocalProject { path, .. } in projects {
+            lines.push(Project::read(&self.code_directory.join(path)).dependency_fingerprint());
+        }
         lines.join("\n").replace(&*self.code_directory.to_string_lossy(), "")
     }
 
-    /// The metadata of each installed project.
-    fn read_metadata(&self) -> Vec<ProjectMetadata> {
-        let read_text = |path: PathBuf| {
-            String::from_utf8_lossy(&fs::read(path).unwrap_or_default()).into_owned()
-        };
-        let links = site_packages_entries(&self.prefix, "egg-link").into_iter();
-        let linked_eggs = links.flat_map(|link| {
-            let name = link.file_stem().unwrap_or_default().to_string_lossy();
-            let name = pyproject::normalize_name(&name);
-            let eggs =
-                entries_with_extension(Path::new(&read_first_line(&link)), "egg-info").into_iter();
-            eggs.filter(move |egg| {
-                pyproject::normalize_name(&egg.file_stem().unwrap_or_default().to_string_lossy())
-                    == name
-            })
-        });
-        let eggs = site_packages_entries(&self.prefix, "egg-info").into_iter().chain(linked_eggs);
-        let eggs = eggs.map(|egg| ProjectMetadata {
-            core_metadata: read_text(egg.join("PKG-INFO")),
-            egg_requirements: read_text(egg.join("requires.txt")),
-        });
-        let wheels = site_packages_entries(&self.prefix, "dist-info").into_iter();
-        wheels
-            .map(|dist_info| ProjectMetadata {
-                core_metadata: read_text(dist_info.join("METADATA")),
-                egg_requirements: String::new(),
-            })
-            .chain(eggs)
-            .collect()
-    }
-
-    /// Adds the variables by which the job's processes find the overlay, and installs a wrapper for
-    /// uv. `uv` is the node's uv, if it has one.
-    pub(super) fn activate(
+    /// Writes the wrappers for a job whose packages were installed in `project`. `uv` is the
+    /// node's.
+    pub(super) fn write_wrappers(
         &self,
-        environment: &Path,
-        uv: Option<&Path>,
+        (environment, project): (&Path, &Path),
+        uv: &Path,
         options: &PythonOptions,
         activation: &mut Activation,
     ) -> Result<(), PackageFailure> {
-        let environment_uv = Some(environment.join("bin/uv")).filter(|path| path.is_file());
-        let bin_directory = self.prefix.join("bin");
-        if let Some(uv) =
-            environment_uv.as_deref().or(uv).filter(|_| !bin_directory.join("uv").exists())
-        {
-            let write_wrapper = || {
-                fs::create_dir_all(&bin_directory)?;
-                fs::write(bin_directory.join("uv"), uv_wrapper_script(uv, environment, options))?;
-                fs::set_permissions(bin_directory.join("uv"), fs::Permissions::from_mode(0o755))
-            };
-            write_wrapper().map_err(PackageFailure::write_error_at(&bin_directory))?;
+        let bin_directory = self.directory.join("bin");
+        let own_uv = Some(environment.join("bin/uv")).filter(|path| path.is_file());
+        let uv = own_uv.as_deref().unwrap_or(uv);
+        let mut scripts = vec![("uv", uv_wrapper_script(uv, project, options))];
+        // The node's own pip would install outside the environment.
+        if !environment.join("bin/pip").exists() {
+            let script = format!("#!/bin/sh\nexec {} pip \"$@\"\n", quote(uv));
+            scripts.extend([("pip", script.clone()), ("pip3", script)]);
         }
-        if self.prefix.exists() {
-            activation.path_entries.insert(0, bin_directory.display().to_string());
-            activation.variables.push((OVERLAY_VARIABLE.into(), self.prefix.display().to_string()));
+        for (name, script) in scripts {
+            let path = bin_directory.join(name);
+            fs::write(&path, script)
+                .and_then(|()| fs::set_permissions(&path, fs::Permissions::from_mode(0o755)))
+                .map_err(PackageFailure::write_error_at(&path))?;
         }
+        activation.path_entries.insert(0, bin_directory.display().to_string());
         Ok(())
     }
 }
 
-/// Adds a `.pth` file that makes an environment's Python import from the overlay of the job that
-/// runs it.
-pub(super) fn add_import_hook(environment: &Path) -> io::Result<()> {
+/// Makes an environment's Python keep the bytecode of its packages in `directory`.
+pub(super) fn add_bytecode_hook(environment: &Path, directory: &Path) -> io::Result<()> {
+    let directory = serde_json::Value::from(directory.to_string_lossy());
     for site_packages in site_packages_directories(environment) {
-        let relative_path =
-            site_packages.strip_prefix(environment).unwrap_or(&site_packages).display();
-        let hook = format!(
-            "import os, site; overlay = os.environ.get('{OVERLAY_VARIABLE}'); \
-             overlay and site.addsitedir(overlay + '/{relative_path}')\n"
-        );
-        fs::write(site_packages.join("yard-overlay.pth"), hook)?;
+        fs::write(site_packages.join("_yard_bytecode.py"), include_str!("bytecode.py"))?;
+        let line = format!("import _yard_bytecode; _yard_bytecode.redirect({directory})\n");
+        fs::write(site_packages.join("_yard_bytecode.pth"), line)?;
     }
     Ok(())
 }
@@ -205,70 +126,49 @@ pub(super) fn projects_installed_from(
         let origin: serde_json::Value = serde_json::from_slice(&origin).ok()?;
         let is_editable = origin.get("dir_info")?["editable"] == true;
         let path = local::percent_decode(origin["url"].as_str()?.strip_prefix("file://")?);
-        let path =
-            requirements::normalize_path(Path::new(&path).strip_prefix(code_directory).ok()?)?;
-        let path = path.to_str()?.into();
-        Some(LocalProject { path, requirements_file_line: None, is_editable })
+        let path = Path::new(&path).canonicalize().ok()?;
+        let path = path.strip_prefix(code_directory).ok()?.to_str()?.into();
+        let (name, _) = dist_info.file_name()?.to_str()?.split_once('-')?;
+        Some(LocalProject { path, name: name.into(), is_editable })
     };
-    site_packages_entries(environment, "dist-info").into_iter().filter_map(read_project).collect()
-}
-
-/// The projects that the job's package file names, followed by any other projects that the
-/// installer discovered.
-pub(super) fn merge_projects(
-    listed_projects: &[LocalProject],
-    discovered_projects: impl Iterator<Item = LocalProject>,
-) -> Vec<LocalProject> {
-    let is_listed = |path: &str| listed_projects.iter().any(|project| project.path == path);
-    let unlisted_projects = discovered_projects.filter(|project| !is_listed(&project.path));
-    listed_projects.iter().cloned().chain(unlisted_projects).collect()
+    dist_infos(environment).into_iter().filter_map(read_project).collect()
 }
 
 /// The distributions that are installed in an environment, as `name-version`.
 pub(super) fn installed_distributions(environment: &Path) -> Vec<String> {
-    let dist_infos = site_packages_entries(environment, "dist-info").into_iter();
+    let dist_infos = dist_infos(environment).into_iter();
     dist_infos.filter_map(|dist_info| Some(dist_info.file_stem()?.to_str()?.into())).collect()
 }
 
-/// The `site-packages` directories of a prefix. Skips symlinks such as conda's `lib/python3.1`,
-/// which would yield duplicates.
-pub(super) fn site_packages_directories(prefix: &Path) -> Vec<PathBuf> {
-    let python_directories = fs::read_dir(prefix.join("lib")).into_iter().flatten().flatten();
-    let python_directories = python_directories
-        .filter(|entry| entry.file_type().is_ok_and(|file_type| file_type.is_dir()));
-    python_directories
-        .map(|entry| entry.path().join("site-packages"))
-        .filter(|path| path.is_dir())
-        .collect()
+/// The `site-packages` directories of a prefix, for Python 3. Skips symlinks such as conda's
+/// `lib/python3.1`, which would yield duplicates.
+fn site_packages_directories(prefix: &Path) -> Vec<PathBuf> {
+    let entries = fs::read_dir(prefix.join("lib")).into_iter().flatten().flatten();
+    let directories = entries.filter(|entry| {
+        entry.file_name() != "python2.7" && entry.file_type().is_ok_and(|kind| kind.is_dir())
+    });
+    directories.map(|entry| entry.path().join("site-packages")).filter(|it| it.is_dir()).collect()
 }
 
-/// The entries with this extension in the `site-packages` directories of a prefix.
-fn site_packages_entries(prefix: &Path, extension: &str) -> Vec<PathBuf> {
-    site_packages_directories(prefix)
-        .iter()
-        .flat_map(|site_packages| entries_with_extension(site_packages, extension))
-        .collect()
-}
-
-fn entries_with_extension(directory: &Path, extension: &str) -> Vec<PathBuf> {
-    let paths = fs::read_dir(directory).into_iter().flatten().flatten().map(|entry| entry.path());
-    let mut paths: Vec<PathBuf> =
-        paths.filter(|path| path.extension() == Some(extension.as_ref())).collect();
+fn dist_infos(prefix: &Path) -> Vec<PathBuf> {
+    let directories = site_packages_directories(prefix).into_iter();
+    let entries = directories.flat_map(|path| fs::read_dir(path).into_iter().flatten().flatten());
+    let mut paths: Vec<PathBuf> = entries.map(|entry| entry.path()).collect();
+    paths.retain(|path| path.extension() == Some("dist-info".as_ref()));
     paths.sort();
     paths
 }
 
-fn read_first_line(path: &Path) -> String {
-    fs::read_to_string(path).unwrap_or_default().lines().next().unwrap_or_default().into()
-}
-
-fn uv_wrapper_script(uv: &Path, environment: &Path, options: &PythonOptions) -> String {
+fn uv_wrapper_script(uv: &Path, project: &Path, options: &PythonOptions) -> String {
     let extras = options.extras.iter().map(|name| format!("--extra={name}"));
     let groups = options.groups.iter().map(|name| format!("--group={name}"));
-    let selection_flags = extras.chain(groups).collect::<Vec<_>>().join(" ");
-    let uv = shell_quote(&uv.to_string_lossy());
-    let python = shell_quote(&environment.join("bin/python").to_string_lossy());
-    format!("#!/bin/bash\nuv={uv}\npython={python}\nselected=' {selection_flags} '\n{UV_WRAPPER}")
+    let selected = extras.chain(groups).collect::<Vec<_>>().join(" ");
+    let (uv, project) = (quote(uv), quote(project));
+    format!("#!/bin/bash\nuv={uv}\nprepared={project}\nselected=' {selected} '\n{UV_WRAPPER}")
+}
+
+fn quote(path: &Path) -> String {
+    shell_quote(&path.to_string_lossy()).to_string()
 }
 
 #[cfg(test)]
@@ -280,12 +180,13 @@ mod tests {
     fn uv_run_uses_the_prepared_environment_unless_it_asks_for_another() {
         let directory = tempfile::tempdir().unwrap();
         let options = PythonOptions { extras: vec!["gpu".into()], ..PythonOptions::default() };
-        let script = uv_wrapper_script(Path::new("/bin/echo"), Path::new("/it's"), &options);
+        let script = uv_wrapper_script(Path::new("/bin/echo"), directory.path(), &options);
         // Returns the arguments that reach uv, and whether the wrapper printed a warning.
         let run = |arguments: &str| {
             let mut shell = Command::new("/bin/bash");
             shell.args(["-c", &script, "uv"]).args(arguments.split(' ')).current_dir(&directory);
-            let output = shell.env_remove("UV_PROJECT_ENVIRONMENT").output().unwrap();
+            shell.env_remove("UV_PROJECT_ENVIRONMENT").env("VIRTUAL_ENV", "/it's");
+            let output = shell.output().unwrap();
             (String::from_utf8(output.stdout).unwrap(), !output.stderr.is_empty())
         };
         let in_prepared_environment =

@@ -2,8 +2,7 @@
 //! builds nothing. The result is the overlay (the directory that the projects are installed into),
 //! and the files that the builds wrote into the code directory.
 //!
-//! The overlay and the code directory have the same parent, the *build root*. The next job has a
-//! different build root, so the old path is replaced in text files and symlinks.
+//! The next job has another code directory, so the old path is replaced in text files and symlinks.
 
 use std::collections::BTreeMap;
 use std::fs::{self, Metadata};
@@ -12,11 +11,11 @@ use std::os::unix::fs::{MetadataExt, symlink};
 use std::path::{Path, PathBuf};
 use yard_agent_base::elf;
 
-/// The directory in a cache entry that holds the saved files.
-const SAVED_FILES_SUBDIRECTORY: &str = "files";
-/// The file in a cache entry that holds the path of the build root in which the build ran.
-const ORIGINAL_BUILD_ROOT_FILE: &str = "origin";
-/// The size limit of files in which the build root's path is replaced.
+/// The directories in a cache entry with the files of the code directory, and of the overlay.
+const SAVED_DIRECTORIES: [&str; 2] = ["code", "overlay"];
+/// The file in a cache entry that holds the path of the code directory in which the build ran.
+const ORIGIN_FILE: &str = "origin";
+/// The size limit of files in which the code directory's path is replaced.
 const RELOCATED_FILE_BYTES_MAX: u64 = 8 << 20;
 
 /// The sizes and modification times of a code directory's files before any build.
@@ -46,52 +45,47 @@ impl CodeSnapshot {
     /// Copies the overlay, and the files that are new or changed since the snapshot, into a cache
     /// entry. Returns false, and saves nothing, if they would not work in another directory.
     pub(super) fn save_build(&self, overlay: &Path, cache_entry: &Path) -> io::Result<bool> {
-        let build_root = build_root_of(&self.code_directory);
-        let mut built_files = list_files(&self.code_directory);
+        let code_directory = &self.code_directory;
+        let mut built_files = list_files(code_directory);
         built_files.retain(|(path, metadata)| {
             self.original_stamps.get(path) != Some(&file_stamp(metadata))
         });
-        built_files.extend(list_files(overlay));
-        // A binary whose `RUNPATH` names the build root cannot be relocated. A directory that
+        let installed_files = list_files(overlay);
+        // A binary whose `RUNPATH` names the code directory cannot be relocated. A directory that
         // starts with `$ORIGIN` is harmless, because it is relative to the binary. This fake path
-        // makes `$ORIGIN` expand to `/`, which is outside the build root. It is never read.
+        // makes `$ORIGIN` expand to `/`, which is outside the code. It is never read.
         let path_for_origin = Path::new("/program");
-        let has_run_path_in_build_root = |(path, metadata): &(PathBuf, Metadata)| {
-            let is_in_build_root =
-                |library_directory: &PathBuf| library_directory.starts_with(build_root);
+        let has_run_path_in_code = |(path, metadata): &(PathBuf, Metadata)| {
+            let is_in_code = |directory: &PathBuf| directory.starts_with(code_directory);
             metadata.is_file()
-                && elf::run_path_directories(path_for_origin, path).iter().any(is_in_build_root)
+                && elf::run_path_directories(path_for_origin, path).iter().any(is_in_code)
         };
-        if built_files.iter().any(has_run_path_in_build_root) {
+        if built_files.iter().chain(&installed_files).any(has_run_path_in_code) {
             return Ok(false);
         }
-        copy_files(&built_files, build_root, &cache_entry.join(SAVED_FILES_SUBDIRECTORY), None)?;
-        fs::write(
-            cache_entry.join(ORIGINAL_BUILD_ROOT_FILE),
-            build_root.as_os_str().as_encoded_bytes(),
-        )?;
+        let [saved_code, saved_overlay] = SAVED_DIRECTORIES.map(|name| cache_entry.join(name));
+        copy_files(&built_files, code_directory, &saved_code, None)?;
+        copy_files(&installed_files, overlay, &saved_overlay, None)?;
+        fs::write(cache_entry.join(ORIGIN_FILE), code_directory.as_os_str().as_encoded_bytes())?;
         Ok(true)
     }
 
-    /// Restores a build from a cache entry that [`Self::save_build`] wrote. `code_directory`
-    /// belongs to another job with the same code, whose build root receives the files.
-    pub(super) fn restore_build(cache_entry: &Path, code_directory: &Path) -> io::Result<()> {
-        let build_root = build_root_of(code_directory);
-        let saved_directory = cache_entry.join(SAVED_FILES_SUBDIRECTORY);
-        let old_prefix = fs::read_to_string(cache_entry.join(ORIGINAL_BUILD_ROOT_FILE))? + "/";
-        let new_prefix = format!("{}/", build_root.display());
-        copy_files(
-            &list_files(&saved_directory),
-            &saved_directory,
-            build_root,
-            Some((&old_prefix, &new_prefix)),
-        )
+    /// Restores a build from a cache entry that [`Self::save_build`] wrote, for another job with
+    /// the same code.
+    pub(super) fn restore_build(
+        cache_entry: &Path,
+        code_directory: &Path,
+        overlay: &Path,
+    ) -> io::Result<()> {
+        let old_path = fs::read_to_string(cache_entry.join(ORIGIN_FILE))?;
+        let new_path = code_directory.to_string_lossy();
+        let relocation = Some((&*old_path, &*new_path));
+        for (name, target) in SAVED_DIRECTORIES.into_iter().zip([code_directory, overlay]) {
+            let saved = cache_entry.join(name);
+            copy_files(&list_files(&saved), &saved, target, relocation)?;
+        }
+        Ok(())
     }
-}
-
-/// The directory that holds a job's code directory and its overlay.
-fn build_root_of(code_directory: &Path) -> &Path {
-    code_directory.parent().unwrap_or(code_directory)
 }
 
 fn file_stamp(metadata: &Metadata) -> FileStamp {
@@ -173,7 +167,8 @@ mod tests {
         symlink(path_of("1/code/source.py"), path_of("1/python/link")).unwrap();
         assert!(snapshot.save_build(&path_of("1/python"), &path_of("entry")).unwrap());
 
-        CodeSnapshot::restore_build(&path_of("entry"), &path_of("22/code")).unwrap();
+        CodeSnapshot::restore_build(&path_of("entry"), &path_of("22/code"), &path_of("22/python"))
+            .unwrap();
         let read_text = |path: &str| fs::read_to_string(path_of(path)).unwrap();
         assert_eq!(read_text("22/python/bin/tool"), path_of("22/code").display().to_string());
         assert_eq!(path_of("22/python/bin/tool").metadata().unwrap().mode() & 0o777, 0o755);

@@ -1,10 +1,23 @@
 #!/usr/bin/env bash
-# Runs `uv run` in the environment that Trainyard prepared. The agent sets uv, python and selected.
-# UV_PROJECT_ENVIRONMENT would do that too, but would let `uv sync` change what other jobs use.
+# Runs `uv run` in the environment that Trainyard prepared. The agent sets uv, prepared, selected.
+# With UV_PROJECT_ENVIRONMENT, uv would resolve the project again, without the job's pins.
 # shellcheck disable=SC2154
 set -euo pipefail
 
-if [ "${1-}" != run ] || [ -e .venv/pyvenv.cfg ] || [ -n "${UV_PROJECT_ENVIRONMENT-}" ]; then
+# Whether the nearest project has a lock file, and is not the one that was prepared.
+is_in_other_locked_project() {
+  directory=$PWD
+  while [ -n "$directory" ] && ! [ -e "$directory/pyproject.toml" ]; do
+    directory=${directory%/*}
+  done
+  ! [ "$directory" -ef "$prepared" ] || return 1
+  while [ -n "$directory" ] && ! [ -e "$directory/uv.lock" ]; do directory=${directory%/*}; done
+  [ -n "$directory" ]
+}
+
+python=${VIRTUAL_ENV:-${CONDA_PREFIX-}}/bin/python
+if [ "${1-}" != run ] || [ -e .venv/pyvenv.cfg ] || [ -n "${UV_PROJECT_ENVIRONMENT-}" ] ||
+  is_in_other_locked_project; then
   exec "$uv" "$@"
 fi
 

@@ -13,6 +13,7 @@ use std::path::Path;
 use yard_agent_base::cgroup::GrantedGpu;
 use yard_agent_base::python_package;
 use yard_agent_base::shim_dir::METRICS_SOCKET;
+use yard_agent_base::shim_dir::MISSING_PYTHON_DIR;
 use yard_agent_images::root::nccl;
 use yard_core::launch::Variable;
 
@@ -75,6 +76,10 @@ impl Sandbox {
                     |path| self.to_shim_path(path),
                     &mut env,
                 );
+                let blockers = self.shim_dir.join(MISSING_PYTHON_DIR);
+                if let Some(path) = env.get_mut("PATH").filter(|_| blockers.exists()) {
+                    path.insert_str(0, &format!("{}:", blockers.display()));
+                }
             }
         }
         self.add_library_state_variables(context, &mut env);

@@ -327,6 +327,15 @@ impl Sandbox {
         }
     }
 
+    /// Why the job cannot have the virtual environment that was active at submission.
+    pub(crate) fn missing_environment_problem(&self) -> Option<String> {
+        if self.launch.package_file.is_some() || self.launch.image.is_some() {
+            return None;
+        }
+        let node = &self.shim_input.settings.node_name;
+        virtual_env::missing_environment_warning(&self.launch.env, |it| self.to_shim_path(it), node)
+    }
+
     /// The events with which each task starts: those about the virtual environment, and those of
     /// the preparation.
     fn start_events(&self) -> Vec<NodeEvent> {
@@ -338,11 +347,7 @@ impl Sandbox {
                 events.extend(activation.warnings.iter().map(to_event));
             }
             None => {
-                let text = virtual_env::missing_environment_warning(
-                    &self.launch.env,
-                    |path| self.to_shim_path(path),
-                    &self.shim_input.settings.node_name,
-                );
+                let text = self.missing_environment_problem();
                 events.extend(text.map(|text| EventKind::General.note(text)));
             }
         }

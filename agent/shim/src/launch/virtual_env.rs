@@ -61,8 +61,9 @@ pub(super) fn missing_environment_warning(
     let (name, directory, reason) = environments_at_submission(job_env).find_map(with_reason)?;
     Some(format!(
         "the virtual environment {directory} was active at submission, but {reason} node \
-         {node}: the node's own programs run instead. Put it on shared storage, create it \
-         with prepare, or select another one with --env {name}=/path"
+         {node}, so python does not run there. Install its packages with --code . --python \
+         requirements.txt, put it on shared storage, or use the node's own Python with --env \
+         {name}="
     ))
 }
 

@@ -30,6 +30,7 @@ mod network_check;
 mod outputs;
 mod packages;
 mod path_outputs;
+mod python_overlay;
 mod scratch;
 mod scripts;
 mod secrets;
@@ -85,11 +86,13 @@ pub(crate) const PREPARE_STEPS: &[&dyn Step] = &[
     &inputs::UseCachedCopies,
     &packages::InstallPackages,
     &packages::ActivateEnvironment,
+    &packages::IsolateEnvironment,
     &library_cache::OpenLibraryCache,
     &image::MountImage,
     &image::ReceiveImageNamespace,
     &path_outputs::SetOutputVariables,
     &command::RunPrepareCommand,
+    &packages::BlockOtherPython,
     &checkpoints::ChooseResumeCheckpoint,
     &checkpoints::PassResumeCheckpoint,
     &snapshots::RestoreSnapshot,

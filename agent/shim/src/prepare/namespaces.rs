@@ -100,7 +100,10 @@ impl Step for CreateNamespaces {
         if private_tmp.is_some() || sandbox.launch.image.is_some() {
             scratch::create_private_tmpdir(sandbox)?;
         }
-        let will_mount_volumes = !sandbox.launch.mounts.is_empty() && geteuid().is_root();
+        // Volumes and the overlay of a Python environment are mounted later.
+        let has_later_mounts =
+            !sandbox.launch.mounts.is_empty() || sandbox.launch.package_file.is_some();
+        let will_mount = has_later_mounts && geteuid().is_root();
         // Every node and attempt sees its managed checkpoints at one path, since frameworks store
         // that path and send it to other ranks. Without a namespace, the job gets the node's path.
         let checkpoint_dir = checkpoint_mount(sandbox);
@@ -127,7 +130,7 @@ impl Step for CreateNamespaces {
             }
             // Mounting the checkpoint directory may have failed, for example because `/run` is
             // read-only. The job must still get its other mounts.
-            if is_isolated || mounts.hosts_file.is_some() || will_mount_volumes {
+            if is_isolated || mounts.hosts_file.is_some() || will_mount {
                 set_up_mounts(sandbox, &mounts);
             }
         }

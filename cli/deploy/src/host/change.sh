@@ -287,13 +287,16 @@ remove_metadata_rule() {
 # remaining_files: prints the paths of Trainyard that belong to no single daemon.
 remaining_files() {
   ! grep -qs '^# Written by yard deploy' "$backup_schedule" || echo "$backup_schedule"
-  # `yard ROLE install` records the checksum of each py-spy that it installs.
-  py_spy="${program%/*}/py-spy" py_spy_record="${program%/*}/.py-spy.yard"
-  if [ -f "$py_spy" ] && [ ! -L "$py_spy" ] &&
-    grep -qsxF "$(checksum "$py_spy")" "$py_spy_record"; then
-    echo "$py_spy"
-  fi
-  printf '%s\n' "$py_spy_record" "$program" "$programs" "$state"
+  # `yard ROLE install` records the checksum of each py-spy and uv that it installs.
+  for name in py-spy uv; do
+    companion="${program%/*}/$name" record="${program%/*}/.$name.yard"
+    if [ -f "$companion" ] && [ ! -L "$companion" ] &&
+      grep -qsxF "$(checksum "$companion")" "$record"; then
+      echo "$companion"
+    fi
+    echo "$record"
+  done
+  printf '%s\n' "$program" "$programs" "$state"
 }
 
 # remove_remaining_files: after all daemons are uninstalled.

@@ -91,10 +91,10 @@ pub(crate) fn upload_programs(
 /// The files to upload for a program. `yard` comes last, because its presence marks a complete
 /// directory.
 fn program_files(program: &Program) -> Vec<ProgramFile<'_>> {
-    let py_spy = program.py_spy.as_deref().zip(program.py_spy_sha256.as_deref());
-    let py_spy = py_spy.map(|(path, sha256)| ProgramFile { name: "py-spy", path, sha256 });
+    let companions =
+        program.companions.iter().map(|(name, path, sha256)| ProgramFile { name, path, sha256 });
     let yard = ProgramFile { name: "yard", path: &program.path, sha256: &program.sha256 };
-    py_spy.into_iter().chain([yard]).collect()
+    companions.chain([yard]).collect()
 }
 
 /// A temporary gzip file. It has no name, so an interrupted run leaves no large file behind.

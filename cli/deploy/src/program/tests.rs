@@ -42,12 +42,12 @@ fn an_archive_yields_the_program_and_a_matching_py_spy() {
     };
     let program = read_with(&sample);
     assert_eq!(fs::read(&program.path).unwrap(), sample);
-    assert_eq!(program.py_spy_sha256, Some(program.sha256));
+    assert_eq!(program.companions[0].2, program.sha256);
 
     // Change the architecture from x86-64 to AArch64, or the reverse.
     let mut for_other_architecture = sample.clone();
     for_other_architecture[MACHINE_OFFSET] ^= (elf::EM_X86_64.0 ^ elf::EM_AARCH64.0) as u8;
-    assert_eq!(read_with(&for_other_architecture).py_spy, None);
+    assert_eq!(read_with(&for_other_architecture).companions, []);
 }
 
 #[yard_test::needs("python3 and unzip")]

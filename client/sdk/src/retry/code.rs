@@ -9,7 +9,6 @@ use crate::code::{self, CodeBundle, GeneratedFiles};
 use crate::draft::{ATTACHMENT_DIRECTORY, ROWS_DIRECTORY, read_attachments};
 use crate::error::{Error, ErrorKind};
 use crate::files::RemoteFiles;
-use crate::submit::check_python_package_list;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use tempfile::TempDir;
@@ -98,7 +97,7 @@ fn scan_directory(
     attachments: &GeneratedFiles,
 ) -> Result<CodeBundle, Error> {
     let bundle = code::scan(root, attachments)?;
-    check_python_package_list(spec, &bundle)?;
+    crate::package_list::check(spec, &bundle)?;
     let manifest_warning = crate::batch_manifest::check(spec, Some(root), &bundle.generated)?;
     manifest_warning.into_iter().for_each(|warning| cluster.emit_warning(warning));
     bundle.summary().iter().for_each(|line| cluster.emit_note(line.clone()));

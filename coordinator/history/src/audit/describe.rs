@@ -362,6 +362,7 @@ fn describe_node_command(state: &State, command: &NodeCommand) -> Option<AuditRe
         | NodeCommand::SetStreamFault { .. }
         | NodeCommand::LiftLeasePromises(_)
         | NodeCommand::PinImage { .. }
+        | NodeCommand::PinPackages { .. }
         | NodeCommand::ReportCheckpointEvent { .. } => return None,
     })
 }

@@ -4,7 +4,8 @@
 mod checkpoint_source;
 mod checkpoints;
 mod input_files;
-mod py_spy;
+mod package_pins;
+mod programs;
 mod trees;
 
 use crate::api::Api;
@@ -42,6 +43,7 @@ impl AgentService for Api {
     type RelayStream = crate::sessions::ResponseStream<internal::TunnelChunk>;
     type FetchTreeStream = crate::sessions::ResponseStream<internal::ContentPiece>;
     type FetchPySpyStream = crate::sessions::ResponseStream<internal::ContentPiece>;
+    type FetchUvStream = crate::sessions::ResponseStream<internal::ContentPiece>;
     type ReadCheckpointPartStream = crate::sessions::ResponseStream<internal::ContentPiece>;
     type ReadTreeStream = crate::sessions::ResponseStream<internal::TreePiece>;
     type ReadInputStream = crate::sessions::ResponseStream<v1::ReadFileResponse>;
@@ -192,10 +194,26 @@ impl AgentService for Api {
 
     async fn fetch_py_spy(
         &self,
-        request: Request<internal::FetchPySpyRequest>,
+        request: Request<internal::FetchProgramRequest>,
     ) -> Result<Response<Self::FetchPySpyStream>, Status> {
         ApiCaller::from_request(&request).node()?;
-        Ok(Response::new(py_spy::serve(Arc::clone(self), &request.into_inner()).await?))
+        Ok(Response::new(programs::serve(Arc::clone(self), "py-spy", &request.into_inner()).await?))
+    }
+
+    async fn fetch_uv(
+        &self,
+        request: Request<internal::FetchProgramRequest>,
+    ) -> Result<Response<Self::FetchUvStream>, Status> {
+        ApiCaller::from_request(&request).node()?;
+        Ok(Response::new(programs::serve(Arc::clone(self), "uv", &request.into_inner()).await?))
+    }
+
+    async fn pin_packages(
+        &self,
+        request: Request<internal::PinPackagesRequest>,
+    ) -> Result<Response<internal::PinPackagesResponse>, Status> {
+        let node = ApiCaller::from_request(&request).node()?;
+        Ok(Response::new(self.pin_job_packages(node, request.into_inner()).await?))
     }
 
     async fn copy_logs(

@@ -24,29 +24,34 @@ const MYLIB_SOURCE: &str = "import os, mylib_built\ndef main():\n  \
     print(__file__.removeprefix(os.environ['YARD_CODE_DIR']), mylib_built.BUILT)\n";
 
 /// A cluster of one node whose jobs install with uv from a directory of wheels.
-struct Fixture {
-    cluster: Cluster,
+pub(super) struct Fixture {
+    pub(super) cluster: Cluster,
 }
 
 impl Fixture {
-    fn start() -> Fixture {
+    pub(super) fn start() -> Fixture {
         let cluster = Cluster::start(1);
         write_wheels(&cluster.home.path("wheels"), &["base-1", "base-2", "more-1", "mylib-9"]);
         Fixture { cluster }
     }
 
-    fn write_file(&self, name: &str, text: &str) {
+    pub(super) fn write_file(&self, name: &str, text: &str) {
         write_work_file(&self.cluster.home, name, text);
     }
 
     /// Writes the project `mylib` into a directory of the job's code. `dependencies` are separated
     /// by spaces.
-    fn write_project(&self, directory: &str, dependencies: &str) {
+    pub(super) fn write_project(&self, directory: &str, dependencies: &str) {
         write_mylib_project(&self.cluster.home, directory, dependencies);
     }
 
     /// Runs a job whose `python` field is `python_field`.
-    fn run_job(&self, python_field: &str, flags: &[&str], command: &str) -> CommandResult {
+    pub(super) fn run_job(
+        &self,
+        python_field: &str,
+        flags: &[&str],
+        command: &str,
+    ) -> CommandResult {
         let path_variable = format!("PATH={}", path_with_uv());
         let find_links = format!("PIP_FIND_LINKS={}", self.cluster.home.path("wheels").display());
         let python_setting = format!("python={python_field}");
@@ -59,18 +64,18 @@ impl Fixture {
     }
 
     /// Runs a job, which must succeed, and splits its stdout at whitespace.
-    fn run_and_split_stdout(&self, python_field: &str, command: &str) -> Vec<String> {
+    pub(super) fn run_and_split_stdout(&self, python_field: &str, command: &str) -> Vec<String> {
         let result = self.run_job(python_field, &[], command);
         assert_eq!(result.exit_code, 0, "{result}");
         result.stdout.split_whitespace().map(String::from).collect()
     }
 }
 
-fn path_with_uv() -> String {
+pub(super) fn path_with_uv() -> String {
     format!("{}:/usr/bin:/bin", uv_path().parent().expect("the path has a parent").display())
 }
 
-fn write_work_file(home: &Home, name: &str, text: &str) {
+pub(super) fn write_work_file(home: &Home, name: &str, text: &str) {
     let path = home.work_dir().join(name);
     fs::create_dir_all(path.parent().expect("the path has a parent")).expect("the disk has space");
     fs::write(path, text).expect("the disk has space");
@@ -85,7 +90,7 @@ fn write_mylib_project(home: &Home, directory: &str, dependencies: &str) {
 
 /// Writes a wheel for each `NAME-VERSION`, and returns `directory`. Each wheel installs a script
 /// `NAME` that runs its argument as Python code.
-fn write_wheels(directory: &Path, packages: &[&str]) -> PathBuf {
+pub(super) fn write_wheels(directory: &Path, packages: &[&str]) -> PathBuf {
     fs::create_dir_all(directory).expect("the disk has space");
     let mut python = Command::new("/usr/bin/python3");
     python.args(["-c", BUILD_BACKEND]).arg(directory).args(packages);
@@ -148,15 +153,14 @@ fn build_can_import_the_pinned_version_of_a_preinstalled_package() {
 }
 
 #[test]
-fn missing_python_version_is_reported_on_every_run() {
+fn missing_python_version_fails_the_job() {
     let fixture = Fixture::start();
     fixture.write_file("r.txt", "base\n");
     fixture.write_file(".python-version", "\u{feff}3.99\r\n");
-    for _ in 0..2 {
-        fixture
-            .run_job("r.txt", &[], "true")
-            .assert_stderr_has(&["warning: python: .python-version asks for Python 3.99"]);
-    }
+    let result = fixture.run_job("r.txt", &[], "echo started");
+    assert!(result.exit_code != 0 && result.stdout.is_empty(), "{result}");
+    result.assert_stderr_has(&["python: .python-version asks for Python 3.99"]);
+    assert_eq!(fixture.run_job("r.txt", &["--env", "UV_PYTHON=3"], "true").exit_code, 0);
 }
 
 #[test]
@@ -186,9 +190,12 @@ fn uv_run_uses_the_editable_locked_project_with_its_extras_and_groups_as_root() 
 
 #[test]
 fn submit_warns_if_no_node_has_the_needed_installer_as_root() {
-    let hosts = MultiHostCluster::start_with_settings(1, "job_path = \"/usr/bin:/bin\"\n");
+    let hosts = MultiHostCluster::start_with_settings(
+        1,
+        "job_path = \"/usr/bin:/bin\"\nsetup.allowed = false\n",
+    );
     for (file, expected_warning) in
-        [("uv.lock", "uv not found"), ("environment.yml", "no micromamba")]
+        [("r.txt", "uv not found"), ("environment.yml", "no micromamba")]
     {
         write_work_file(&hosts.home, file, "");
         let python_setting = format!("python={file}");
@@ -262,9 +269,9 @@ fn extra_index_url_is_combined_with_the_index_of_the_node_as_root() {
 }
 
 #[test]
-fn pip_uses_an_http_index_and_does_not_need_it_again_after_an_edit_as_root() {
+fn http_index_is_not_needed_again_after_an_edit_as_root() {
     let settings =
-        format!("job_path = \"/usr/bin:/bin\"\npackages.index = {:?}\n", PackageIndex::url());
+        format!("job_path = {:?}\npackages.index = {:?}\n", path_with_uv(), PackageIndex::url());
     let hosts = MultiHostCluster::start_with_settings(1, &settings);
     let mut index = Some(PackageIndex::serve(&hosts, "base-1"));
     write_mylib_project(&hosts.home, ".", "base;extra=='train'");

@@ -8,13 +8,13 @@ const UNRELATED_VARIABLE: &str = "A";
 
 /// Owns the values that an [`Installer`] borrows.
 struct InstallerFixture {
-    program: InstallerProgram,
+    programs: Programs,
     packages: RequestedPackages,
     request: EnvironmentRequest,
 }
 
 impl InstallerFixture {
-    fn new(program: InstallerProgram, format: DependencyFormat) -> InstallerFixture {
+    fn new(format: DependencyFormat) -> InstallerFixture {
         let request = EnvironmentRequest {
             cache_directory: "/cache".into(),
             code_directory: "/code".into(),
@@ -23,9 +23,11 @@ impl InstallerFixture {
             settings: Default::default(),
             node: "n1".into(),
             options: PythonOptions::default(),
+            shim_directory: "/shim".into(),
+            uv_search_path: String::new(),
         };
         InstallerFixture {
-            program,
+            programs: Programs { uv: "/usr/bin/uv".into(), base: Base::Python(python()) },
             packages: RequestedPackages {
                 format,
                 code_directory: "/code".into(),
@@ -38,7 +40,7 @@ impl InstallerFixture {
 
     fn installer(&self, variables: &[(&str, &str)]) -> Installer<'_> {
         let pairs = variables.iter().map(|(name, value)| ((*name).into(), (*value).into()));
-        Installer::new(&self.program, &self.packages, &self.request, pairs.collect())
+        Installer::new(&self.programs, &self.packages, &self.request, pairs.collect())
     }
 
     fn install_command(
@@ -60,14 +62,6 @@ fn python() -> Python {
     Python { path: "/usr/bin/python3".into(), version: "3.12".into() }
 }
 
-fn uv() -> InstallerProgram {
-    InstallerProgram::Uv("uv".into(), python())
-}
-
-fn pip() -> InstallerProgram {
-    InstallerProgram::Pip(python())
-}
-
 fn install_dirs(cache_entry: &Path) -> InstallDirs<'_> {
     InstallDirs { cache_entry, downloads: Path::new("/cache/downloads") }
 }
@@ -79,30 +73,23 @@ fn variable_value(command: &Command, variable_name: &str) -> Option<String> {
 
 #[test]
 fn no_variable_redirects_an_install_out_of_the_virtual_environment() {
-    let overrides = [
-        ("UV_PROJECT_ENVIRONMENT", "/home/ann/venv"),
-        ("UV_LINK_MODE", "symlink"),
-        ("PIP_TARGET", "/home/ann/lib"),
-        ("PIP_USER", "1"),
-    ];
-    for program in [uv(), pip()] {
-        let command = InstallerFixture::new(program, DependencyFormat::Requirements)
-            .install_command(&overrides, &[]);
-        let actual = overrides.map(|(name, _)| variable_value(&command, name));
-        let expected = [Some("/cache/a/env"), Some("hardlink"), None, Some("0")];
-        assert_eq!(actual.each_ref().map(Option::as_deref), expected);
-    }
+    let overrides = [("UV_PROJECT_ENVIRONMENT", "/home/ann/venv"), ("UV_LINK_MODE", "symlink")];
+    let command = InstallerFixture::new(DependencyFormat::UvLock).install_command(&overrides, &[]);
+    let actual = overrides.map(|(name, _)| variable_value(&command, name).unwrap());
+    assert_eq!(actual, ["/cache/a/env", "hardlink"]);
 }
 
 #[test]
-fn uv_gets_extras_and_groups_as_flags_and_pip_gets_a_requirements_file() {
-    for (program, format, expected_suffix) in [
-        (uv(), DependencyFormat::ProjectDependencies, "-r pyproject.toml --extra=a --group=b"),
-        (uv(), DependencyFormat::PackageProject, "-e .[a] --group=b"),
-        (uv(), DependencyFormat::UvLock, "--python /usr/bin/python3 --extra=a --group=b"),
-        (pip(), DependencyFormat::PackageProject, "-r .yard-requirements.txt"),
+fn uv_gets_extras_and_groups_as_flags() {
+    let project = tempfile::tempdir().unwrap();
+    fs::write(project.path().join(PYPROJECT_FILE), "[project]\nname = 'a'\n").unwrap();
+    for (format, expected_suffix) in [
+        (DependencyFormat::ProjectDependencies, "-r pyproject.toml --extra=a --group=b"),
+        (DependencyFormat::PackageProject, "-e .[a] --group=b"),
+        (DependencyFormat::UvLock, "--no-default-groups --extra=a --group=b"),
     ] {
-        let mut fixture = InstallerFixture::new(program, format);
+        let mut fixture = InstallerFixture::new(format);
+        fixture.packages.working_directory = project.path().into();
         fixture.request.options.extras.push("a".into());
         fixture.request.options.groups.push("b".into());
         assert!(
@@ -115,7 +102,7 @@ fn uv_gets_extras_and_groups_as_flags_and_pip_gets_a_requirements_file() {
 
 #[test]
 fn a_wheel_is_not_reused_if_it_was_built_differently() {
-    let mut fixture = InstallerFixture::new(uv(), DependencyFormat::Requirements);
+    let mut fixture = InstallerFixture::new(DependencyFormat::Requirements);
     let uv_cache_directory =
         |fixture: &InstallerFixture, variables: &[(&str, &str)], installed_torch: &str| {
             variable_value(
@@ -138,7 +125,7 @@ fn a_wheel_is_not_reused_if_it_was_built_differently() {
         uv_cache_directory(&fixture, &[], "torch-2")
     );
     // A package outside the job's code may have changed, so uv must refresh its cache.
-    fixture.packages.external_files.push("/home/ann/mylib".into());
+    fixture.packages.requirements.has_external_package = true;
     assert!(fixture.install_arguments().ends_with("-r r.txt --no-build-isolation --refresh"));
 }
 
@@ -146,7 +133,7 @@ fn a_wheel_is_not_reused_if_it_was_built_differently() {
 fn the_cache_key_covers_packages_and_build_settings_but_not_credentials() {
     let directory = tempfile::tempdir().unwrap();
     fs::write(directory.path().join("c.txt"), "six==1").unwrap();
-    let mut fixture = InstallerFixture::new(pip(), DependencyFormat::Requirements);
+    let mut fixture = InstallerFixture::new(DependencyFormat::Requirements);
     fixture.packages.working_directory = directory.path().into();
     fixture.packages.cache_key_parts.push("a @ git+https://${TOKEN}@host/a@${REF}".into());
     let key_parts = |name: &str, value: &str| {
@@ -175,7 +162,7 @@ fn a_killed_installer_is_reported_as_killed_and_not_as_a_job_error() {
     let cache_entry = tempfile::tempdir().unwrap();
     let mut shell = Command::new("/bin/sh");
     shell.args(["-c", "kill -9 $$"]);
-    let fixture = InstallerFixture::new(pip(), DependencyFormat::Requirements);
+    let fixture = InstallerFixture::new(DependencyFormat::Requirements);
     let failure = fixture.installer(&[]).run(shell, install_dirs(cache_entry.path())).unwrap_err();
     assert_eq!(failure.cause, FailureCause::Killed, "{failure:?}");
 }

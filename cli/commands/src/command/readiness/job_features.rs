@@ -21,7 +21,7 @@ const PYTHON_COMMAND: &str = "python -c 'import sys; assert sys.prefix != sys.ba
 pub(super) fn check_installer(node: &v1::Node) -> Option<Outcome> {
     let reason = &find_capability(node, capability::PACKAGES)?.lacks;
     let problem = format!("jobs with `python` cannot run: {reason}");
-    let fix = "on Debian or Ubuntu: apt install python3-venv; then: yard node check NODE";
+    let fix = "install the program on the node; then: yard node check NODE";
     (!reason.is_empty()).then(|| Outcome::failed(Check::Python, problem, fix).on(node))
 }
 

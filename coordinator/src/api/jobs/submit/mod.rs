@@ -67,6 +67,8 @@ struct ParsedJob {
     /// The hash of the file that lists the job's Python packages. `None` if there is no such file,
     /// or this coordinator lacks the code.
     packages_sha256: Option<Hash>,
+    /// The job that this one retries.
+    retried_job: Option<JobId>,
     /// Whether the job file sets `workdir` or `code`. Otherwise the working directory defaults to
     /// the submission directory.
     has_explicit_workdir: bool,
@@ -135,6 +137,7 @@ impl ParsedJob {
             canonical_json,
             code,
             packages_sha256: None,
+            retried_job: Some(JobId(request.retried_job_id)).filter(|id| id.0 > 0),
             has_explicit_workdir,
             host_env_names,
             submitted_secrets: Vec::new(),
@@ -475,6 +478,8 @@ impl Api {
         let mut compiled = compile(spec, &context).restricted_to_level(level);
         compiled.owner_secrets = owner_secrets;
         compiled.retry_of = retried_array::resolve(view, workspace, spec, &compiled)?;
+        compiled.retried_job =
+            parsed.retried_job.filter(|_| level >= yard_core::feature::VERIFIED_RESULTS);
         wrong_results::check(spec, &compiled)?;
         if yard_core::resume::follows_queue_default(spec) {
             compiled.auto_resume_marker = state.queues[queue].settings.policy().auto_resume_marker;

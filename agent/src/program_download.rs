@@ -1,13 +1,13 @@
-//! Downloads the `py-spy` program from a coordinator, on a node that lacks it.
+//! Downloads `py-spy` or `uv` from a coordinator, on a node that lacks it.
 
 use crate::cluster::{Cluster, link};
-use crate::limits::{MEMBERS_MAX, PY_SPY_BYTES_MAX, PY_SPY_DOWNLOAD_TIMEOUT_MS};
+use crate::limits::{MEMBERS_MAX, PROGRAM_BYTES_MAX, PROGRAM_DOWNLOAD_TIMEOUT_MS};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{sleep, timeout};
 use yard_agent_stacks::{PY_SPY_INSTALL_HINT, PY_SPY_NAME, find_py_spy};
-use yard_proto::internal::FetchPySpyRequest;
+use yard_proto::internal::FetchProgramRequest;
 use yard_runtime::backoff::Backoff;
 use yard_runtime::files;
 use yard_runtime::identity::PrincipalKind;
@@ -24,7 +24,7 @@ const EXECUTABLE_MODE: u32 = 0o755;
 ///
 /// Downloads nothing unless `trusts_coordinators` is set. The flag means that the node accepts a
 /// pool's setup script, so the coordinators can already run any program with the agent's rights.
-pub(crate) async fn ensure_installed(
+pub(crate) async fn ensure_py_spy(
     cluster: Arc<Cluster>,
     yard_executable: PathBuf,
     trusts_coordinators: bool,
@@ -50,11 +50,8 @@ pub(crate) async fn ensure_installed(
         // `cluster` keeps the sender of this channel alive.
         let mut control_client = cluster.control_client.subscribe();
         let _ = control_client.wait_for(Option::is_some).await.map(drop);
-        match download(&cluster).await {
-            Ok(program) => match store(&path, program).await {
-                Ok(()) => return tracing::info!(path = %path.display(), "downloaded py-spy"),
-                Err(why) => return warn(&why),
-            },
+        match install(&cluster, &path).await {
+            Ok(()) => return,
             Err(why) if !has_warned => warn(&why),
             Err(_) => {}
         }
@@ -63,21 +60,26 @@ pub(crate) async fn ensure_installed(
     }
 }
 
-/// Asks each coordinator in turn. Returns the last error if none has the program.
-async fn download(cluster: &Cluster) -> Result<Vec<u8>, String> {
+/// Downloads the program that has the file name of `path`, from the first coordinator that has it.
+pub(crate) async fn install(cluster: &Cluster, path: &Path) -> Result<(), String> {
+    let name = path.file_name().unwrap_or_default().to_string_lossy();
     let mut last_error = String::new();
     for address in cluster.roster_store.addresses().iter().take(MEMBERS_MAX) {
-        let time_limit = Duration::from_millis(PY_SPY_DOWNLOAD_TIMEOUT_MS);
-        let result = timeout(time_limit, download_from(cluster, address)).await;
+        let time_limit = Duration::from_millis(PROGRAM_DOWNLOAD_TIMEOUT_MS);
+        let result = timeout(time_limit, download_from(cluster, address, &name)).await;
         match result.unwrap_or_else(|_| Err("the download timed out".into())) {
-            Ok(program) => return Ok(program),
+            Ok(program) => {
+                store(path, program).await?;
+                tracing::info!(path = %path.display(), "downloaded {name}");
+                return Ok(());
+            }
             Err(error) => last_error = format!("cannot download it from {address}: {error}"),
         }
     }
     Err(last_error)
 }
 
-async fn download_from(cluster: &Cluster, address: &str) -> Result<Vec<u8>, String> {
+async fn download_from(cluster: &Cluster, address: &str, name: &str) -> Result<Vec<u8>, String> {
     let describe = |status: tonic::Status| match status.code() {
         tonic::Code::NotFound => status.message().to_string(),
         _ => link::describe_status(&status),
@@ -85,13 +87,17 @@ async fn download_from(cluster: &Cluster, address: &str) -> Result<Vec<u8>, Stri
     let coordinator = ExpectedServer::Any(PrincipalKind::Member);
     let client = link::direct_client(address, &cluster.tls, coordinator);
     let mut client = client.map_err(|error| error.to_string())?;
-    let request = FetchPySpyRequest { architecture: std::env::consts::ARCH.into() };
-    let mut pieces = client.fetch_py_spy(request).await.map_err(describe)?.into_inner();
+    let request = FetchProgramRequest { architecture: std::env::consts::ARCH.into() };
+    let response = match name {
+        PY_SPY_NAME => client.fetch_py_spy(request).await,
+        _ => client.fetch_uv(request).await,
+    };
+    let mut pieces = response.map_err(describe)?.into_inner();
     let mut program = Vec::new();
     while let Some(piece) = pieces.message().await.map_err(describe)? {
         program.extend_from_slice(&piece.data);
-        if program.len() > PY_SPY_BYTES_MAX {
-            return Err(format!("the program exceeds {PY_SPY_BYTES_MAX} bytes"));
+        if program.len() > PROGRAM_BYTES_MAX {
+            return Err(format!("the program exceeds {PROGRAM_BYTES_MAX} bytes"));
         }
         if program.len() as u64 == piece.size_bytes {
             return Ok(program);

@@ -1,24 +1,26 @@
-//! Installs `py-spy` next to the program.
+//! Installs `py-spy` and `uv` next to the program.
 //!
-//! **Invariant.** An existing `py-spy` is replaced only if an installation has written it. An
-//! administrator may have put one at the same path, as `pip install py-spy` does.
+//! **Invariant.** An existing one is replaced only if an installation has written it. An
+//! administrator may have put one at the same path, as `pip install` does.
 
 use super::plan::{Step, io_failure};
 use super::prefix_with_root;
 use std::fs;
 use std::path::{Path, PathBuf};
-use yard_agent_stacks::PY_SPY_NAME;
 use yard_cli::failure::Failure;
 use yard_runtime::digest::sha256_hex;
 
-/// The file next to the program with the SHA-256 of each `py-spy` that was installed there, one on
-/// each line. `yard deploy --destroy` reads it too.
-const RECORD_NAME: &str = ".py-spy.yard";
+/// Each program, and what nodes lack without it.
+pub(super) const PROGRAMS: [(&str, &str); 2] =
+    [("py-spy", "show no Python stacks"), ("uv", "cannot install Python packages")];
 
-/// The steps that copy `source` next to `program`; none if a foreign file is there.
+/// The steps that copy `source` next to `program`; none if a foreign file is there. A record
+/// has the SHA-256 of each version that was installed, one on each line. `yard deploy --destroy`
+/// reads it too.
 pub(super) fn steps(root: &Path, program: &Path, source: PathBuf) -> Result<Vec<Step>, Failure> {
+    let name = source.file_name().unwrap_or_default().to_string_lossy().into_owned();
     let (path, record_path) =
-        (program.with_file_name(PY_SPY_NAME), program.with_file_name(RECORD_NAME));
+        (program.with_file_name(&name), program.with_file_name(format!(".{name}.yard")));
     let mut record = fs::read_to_string(prefix_with_root(root, &record_path)).unwrap_or_default();
     let is_recorded = |checksum: &str| record.lines().any(|line| line == checksum);
     let installed = prefix_with_root(root, &path);
@@ -50,7 +52,7 @@ mod tests {
         let root = root.path();
         let installed = root.join("bin/py-spy");
         let install = |contents: &str| {
-            let source = root.join("source");
+            let source = root.join("py-spy");
             fs::write(&source, contents).unwrap();
             let steps = steps(root, Path::new("/bin/yard"), source).unwrap();
             InstallPlan { root: root.into(), steps }.apply().unwrap();

@@ -1,0 +1,80 @@
+//! An attempt's own view of a cached environment, on a node that cannot mount an overlay file
+//! system: a copy of the environment, in the directory that has the job's projects.
+
+use std::fs::{self, File, Metadata, Permissions};
+use std::io;
+use std::os::unix::fs::{PermissionsExt, symlink};
+use std::path::Path;
+
+/// Adds the files of `environment` to `private`, and keeps those that are there.
+pub(super) fn copy_environment(environment: &Path, private: &Path) -> io::Result<()> {
+    let mut pending = vec![(environment.to_path_buf(), private.to_path_buf())];
+    while let Some((source, target)) = pending.pop() {
+        fs::create_dir_all(&target)?;
+        for entry in fs::read_dir(source)? {
+            let entry = entry?;
+            let (source, metadata) = (entry.path(), entry.metadata()?);
+            let target = target.join(entry.file_name());
+            if metadata.is_dir() {
+                pending.push((source, target));
+            } else if target.symlink_metadata().is_ok() {
+                continue;
+            } else if metadata.is_symlink() {
+                symlink(fs::read_link(source)?, target)?;
+            } else {
+                link_or_copy(&source, &metadata, &target)?;
+            }
+        }
+    }
+    // Scripts name their interpreter by its absolute path.
+    let [old, new] = [environment, private].map(Path::to_string_lossy);
+    for entry in fs::read_dir(private.join("bin"))? {
+        let (path, metadata) = entry.and_then(|entry| Ok((entry.path(), entry.metadata()?)))?;
+        let text = metadata.is_file().then(|| fs::read_to_string(&path).ok()).flatten();
+        if let Some(text) = text.filter(|text| text.contains(&*old)) {
+            fs::remove_file(&path)?;
+            fs::write(&path, text.replace(&*old, &new))?;
+            fs::set_permissions(&path, metadata.permissions())?;
+        }
+    }
+    Ok(())
+}
+
+/// Installers replace files, so a hard link suffices if nothing can write through it. Root can.
+fn link_or_copy(source: &Path, metadata: &Metadata, target: &Path) -> io::Result<()> {
+    let mode = metadata.permissions().mode();
+    if !nix::unistd::geteuid().is_root() && fs::hard_link(source, target).is_ok() {
+        let read_only = Permissions::from_mode(mode & !0o222);
+        return if mode & 0o222 == 0 { Ok(()) } else { fs::set_permissions(target, read_only) };
+    }
+    fs::copy(source, target)?;
+    // Cached bytecode is valid only for a source of the same age.
+    File::open(target)?.set_modified(metadata.modified()?)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_copy_keeps_the_jobs_projects_and_cannot_change_the_environment() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = |name: &str| directory.path().join(name);
+        let interpreter_line = |name: &str| format!("#!{}/bin/python", path(name).display());
+        ["env/bin", "own/bin"].iter().for_each(|name| fs::create_dir_all(path(name)).unwrap());
+        for (name, text) in [("env/a.py", "1"), ("env/b.py", "1"), ("own/b.py", "2")] {
+            fs::write(path(name), text).unwrap();
+        }
+        fs::write(path("env/bin/pip"), interpreter_line("env")).unwrap();
+        copy_environment(&path("env"), &path("own")).unwrap();
+        let read = |name: &str| fs::read_to_string(path(name)).unwrap();
+        assert_eq!([read("own/a.py"), read("own/b.py")], ["1", "2"]);
+        assert_eq!(
+            [read("own/bin/pip"), read("env/bin/pip")],
+            ["own", "env"].map(interpreter_line)
+        );
+        // This write is refused unless the test runs as root.
+        let _ = fs::write(path("own/a.py"), "3");
+        assert_eq!(read("env/a.py"), "1");
+    }
+}
