@@ -13,6 +13,8 @@ const FILE_COUNT: usize = 2_000;
 const FILE_BYTES: usize = 25_000;
 /// The `requirements.txt` of a typical small numerical job.
 const REQUIREMENTS: &str = "numpy==2.4.6\npandas==3.1.2\n";
+/// A line that is added to it later.
+const ADDED_REQUIREMENT: &str = "tqdm==4.67.1\n";
 /// The size of the input that the node caches.
 const INPUT_BYTES: usize = 1_000_000_000;
 /// How many times a repeated measurement runs. The median is reported.
@@ -51,18 +53,45 @@ pub(crate) fn run() {
     measure_cached_input(&cluster);
 }
 
-/// Times jobs that need the same packages, which come from pip's configured index.
+/// Times jobs that need packages, and `uv` alone with the same packages and an empty cache of its
+/// own. Both use the index of uv's own settings.
 fn measure_packages(cluster: &BenchCluster) {
     let code_dir = cluster.scratch_dir().join("packages");
     std::fs::create_dir_all(&code_dir).expect("the disk has free space");
-    std::fs::write(code_dir.join("requirements.txt"), REQUIREMENTS)
-        .expect("the disk has free space");
+    let write_requirements = |text: &str| {
+        std::fs::write(code_dir.join("requirements.txt"), text).expect("the disk has free space");
+    };
     let code_arg = code_dir.display().to_string();
     let run_args = ["run", "--cpus", "1", "--memory", "2GiB", "--code", &code_arg];
     let python_args = ["--set", "python=requirements.txt", "--", "python", "-c", ""];
     let run_job = || drop(cluster.yard(&[&run_args[..], &python_args].concat()));
+    let environment = cluster.scratch_dir().join("uv-environment");
+    let uv = |args: &[&str], cache: &str| {
+        let mut command = Command::new("uv");
+        command.args(args).arg("--quiet").current_dir(&code_dir).env("VIRTUAL_ENV", &environment);
+        let status = command.env("UV_CACHE_DIR", cluster.scratch_dir().join(cache)).status();
+        assert!(status.is_ok_and(|status| status.success()), "the comparison needs uv");
+    };
+    let create = |cache| uv(&["venv", "--clear", &environment.display().to_string()], cache);
+    let install = |cache| uv(&["pip", "install", "-r", "requirements.txt"], cache);
+
+    // An index that is itself a cache is slower for whoever asks first.
+    write_requirements(&format!("{REQUIREMENTS}{ADDED_REQUIREMENT}"));
+    create("warm-up");
+    install("warm-up");
+    write_requirements(REQUIREMENTS);
+    sync();
+    let create_and_install = || {
+        create("uv-cache");
+        install("uv-cache");
+    };
+    print_ms("uv_first", time_ms(create_and_install));
+    print_ms("uv_flush", time_ms(sync));
     print_ms("packages_first", time_ms(run_job));
     print_ms("packages_again", median_time_ms(|_| run_job()));
+    write_requirements(&format!("{REQUIREMENTS}{ADDED_REQUIREMENT}"));
+    print_ms("uv_one_more", time_ms(|| install("uv-cache")));
+    print_ms("packages_one_more", time_ms(run_job));
 }
 
 /// Times jobs that read the same cached input.
@@ -96,6 +125,10 @@ fn write_random_files(code_dir: &Path) {
         std::fs::write(directory.join(format!("f{file_index}")), bytes)
             .expect("the disk has free space");
     }
+}
+
+fn sync() {
+    assert!(Command::new("sync").status().is_ok_and(|status| status.success()), "sync failed");
 }
 
 fn time_ms(action: impl FnOnce()) -> f64 {
