@@ -57,6 +57,22 @@ impl Description {
         })
     }
 
+    /// The job's partition as its submitter spelled it.
+    pub(crate) fn partition(&self, job: &v1::Job) -> String {
+        self.spelling("SLURM_JOB_PARTITION", &job.queue)
+    }
+
+    /// The account of a job in `workspace`, as its submitter spelled it.
+    pub(crate) fn account(&self, workspace: &str) -> String {
+        self.spelling("SLURM_JOB_ACCOUNT", workspace)
+    }
+
+    /// `name` itself if the variable names something else, because the job was moved.
+    fn spelling(&self, variable: &str, name: &str) -> String {
+        let spelling = self.variables.get(variable).filter(|text| queue_or_workspace(text) == name);
+        spelling.map_or(name, String::as_str).into()
+    }
+
     /// The value of `SLURM_JOB_ID` for the job, or for one of its tasks.
     pub(crate) fn raw_id(&self, job_id: u64, index: Option<u32>) -> u64 {
         index.map_or(job_id, |index| raw_id(job_id, index, self.last_index.unwrap_or(u32::MAX)))
@@ -115,4 +131,15 @@ pub(crate) fn native_name(name: &str) -> String {
     }
     yard_common::spec::text::Name::sanitized(name)
         .map_or_else(|| "job".into(), |name| name.to_string())
+}
+
+/// The name of the queue or workspace for a partition or account: `lab_gpu` for `Lab_GPU`, and
+/// `abc-h100` for `abc@h100`.
+pub(crate) fn queue_or_workspace(name: &str) -> String {
+    let to_valid = |c: char| if c.is_alphanumeric() || c == '_' { c } else { '-' };
+    let simple: String = name.to_lowercase().chars().map(to_valid).collect();
+    if yard_common::name::is_name(&simple) {
+        return simple;
+    }
+    yard_common::spec::text::Name::sanitized(name).map_or(simple, |name| name.to_string())
 }

@@ -1,5 +1,6 @@
 //! A command's connection to the cluster.
 
+use crate::description::queue_or_workspace;
 use crate::failure::Failure;
 use crate::program::Program;
 use std::cell::Cell;
@@ -117,6 +118,16 @@ pub(crate) struct Inventory {
 }
 
 impl Inventory {
+    /// Renames queues to the spellings by which a command selects their partitions.
+    pub(crate) fn with_partition_names(mut self, names: &[&str]) -> Inventory {
+        for queue in &mut self.queues {
+            if let Some(name) = names.iter().find(|name| queue_or_workspace(name) == queue.name) {
+                queue.name = name.to_string();
+            }
+        }
+        self
+    }
+
     /// The nodes on which a queue's jobs may run.
     pub(crate) fn nodes_of<'a>(
         &'a self,

@@ -42,7 +42,7 @@ pub(crate) fn of_allocation(description: &Description, job_id: u64, job: &JobInf
     variables.extend(from_pairs([
         ("SLURM_JOB_ID", raw_id.clone()),
         ("SLURM_JOBID", raw_id),
-        ("SLURM_JOB_ACCOUNT", node_variable("YARD_WORKSPACE")),
+        ("SLURM_JOB_ACCOUNT", description.account(&node_variable("YARD_WORKSPACE"))),
         ("SLURM_JOB_NODELIST", node_list.clone()),
         ("SLURM_NODELIST", node_list),
         ("SLURM_JOB_NUM_NODES", node_count.to_string()),

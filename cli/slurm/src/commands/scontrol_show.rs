@@ -43,7 +43,10 @@ pub(super) async fn show(
             return Ok(hostlist::compress(&names) + "\n");
         }
         "conf" | "config" => return Ok(configuration(open_session().await?.cluster_name())),
-        "part" | "partition" => partitions(&open_session().await?.inventory().await?, name)?,
+        "part" | "partition" => partitions(
+            &open_session().await?.inventory().await?.with_partition_names(&[name]),
+            name,
+        )?,
         "node" => nodes(&open_session().await?.inventory().await?, name, has_details)?,
         "job" | "jobid" => {
             scontrol_job::describe(&open_session().await?, name, has_details).await?

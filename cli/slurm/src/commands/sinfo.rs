@@ -30,7 +30,11 @@ pub(super) async fn run(line: &CommandLine) -> Result<u8, Failure> {
     refuse_options(line, &["reservation"], "use `scontrol show reservation`")?;
     let states = selected_states(line)?;
     let session = Session::open(Program::Sinfo, line.value("clusters")).await?;
-    listing::print_table(line, async || render(line, &states, &session.inventory().await?)).await
+    listing::print_table(line, async || {
+        let inventory = session.inventory().await?.with_partition_names(&line.items("partition"));
+        render(line, &states, &inventory)
+    })
+    .await
 }
 
 fn render(

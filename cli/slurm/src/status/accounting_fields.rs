@@ -60,7 +60,9 @@ const fn unrecorded(name: &'static str, width: i32) -> Field {
 
 /// In Slurm's order, since an abbreviation selects the first field that it matches.
 const FIELDS: &[Field] = &[
-    field("Account", 10, Source::Job, |entry| entry.record.job().workspace.clone()),
+    field("Account", 10, Source::Job, |entry| {
+        entry.record.description().account(&entry.record.job().workspace)
+    }),
     unrecorded("AdminComment", 15),
     field("AllocCPUS", 10, Source::Attempts, |entry| entry.resources().cpu_count.to_string()),
     field("AllocNodes", 10, Source::Job, |entry| entry.resources().node_count.to_string()),
@@ -130,7 +132,9 @@ const FIELDS: &[Field] = &[
     field("NTasks", 8, Source::Job, |entry| {
         entry.step.as_ref().map(|step| step.task_count.to_string()).unwrap_or_default()
     }),
-    field("Partition", 10, Source::Job, |entry| job_only(entry, |row| row.job().queue.clone())),
+    field("Partition", 10, Source::Job, |entry| {
+        job_only(entry, |row| row.description().partition(row.job()))
+    }),
     field("Priority", 10, Source::Job, |entry| {
         job_only(entry, |row| row.job().priority.to_string())
     }),

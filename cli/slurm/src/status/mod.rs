@@ -22,7 +22,7 @@ pub(crate) mod usage;
 pub(crate) use record::{RowChoice, StatusRow};
 pub(crate) use state::{State, format_exit};
 
-use crate::description::{Description, native_name};
+use crate::description::{Description, native_name, queue_or_workspace};
 use crate::failure::Failure;
 use crate::program::unix_login;
 use crate::session::Session;
@@ -80,6 +80,7 @@ impl Query {
     /// The filters that `squeue`, `sacct` and `scancel` share.
     pub(crate) fn from_filters(line: &CommandLine) -> Result<Query, Failure> {
         let items = |name| Vec::from_iter(line.items(name).into_iter().map(String::from));
+        let native_items = |name| line.items(name).into_iter().map(queue_or_workspace).collect();
         let node_list = line.items("nodelist").join(",");
         let nodes = crate::syntax::hostlist::expand(&node_list);
         if let Some(qos) = line.items("qos").into_iter().find(|qos| *qos != QOS) {
@@ -90,8 +91,8 @@ impl Query {
             units: if line.has("noconvert") { Units::Unconverted } else { Units::Exact },
             users: if line.has("me") { vec![unix_login()] } else { items("user") },
             names: items("name"),
-            partitions: items("partition"),
-            accounts: items("account"),
+            partitions: native_items("partition"),
+            accounts: native_items("account"),
             nodes: nodes
                 .ok_or_else(|| Failure::error(format!("Invalid node list: {node_list}")))?,
             ..Query::default()

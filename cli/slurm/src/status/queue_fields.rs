@@ -31,7 +31,7 @@ pub(crate) const ATTEMPT_FIELDS: [&str; 12] = [
 pub(crate) const ESTIMATE_FIELDS: [&str; 3] = ["EndTime", "SchedNodes", "StartTime"];
 
 pub(crate) const FIELDS: &[Field<StatusRow>] = &[
-    field('a', "Account", "ACCOUNT", |row| row.job().workspace.clone()),
+    field('a', "Account", "ACCOUNT", |row| row.description().account(&row.job().workspace)),
     field('A', "JobID", "JOBID", |row| row.raw_id().to_string()),
     field('b', "tres-per-node", "TRES_PER_NODE", gpus_per_node),
     field('B', "BatchHost", "EXEC_HOST", |row| row.nodes.first().cloned().unwrap_or("n/a".into())),
@@ -67,7 +67,7 @@ pub(crate) const FIELDS: &[Field<StatusRow>] = &[
     field('N', "NodeList", "NODELIST", |row| hostlist::compress(&row.nodes)),
     field('o', "Command", "COMMAND", |row| or_null(row.description().command.clone())),
     field('p', "Priority", "PRIORITY", |row| row.job().priority.to_string()),
-    field('P', "Partition", "PARTITION", |row| row.job().queue.clone()),
+    field('P', "Partition", "PARTITION", |row| row.description().partition(row.job())),
     field('q', "QOS", "QOS", |_| QOS.into()),
     field('Q', "PriorityLong", "PRIORITY", |row| row.job().priority.to_string()),
     field('r', "Reason", "REASON", |row| row.reason.into()),

@@ -22,7 +22,7 @@ pub(crate) use native_fields::NativeFields;
 pub(crate) use placement::feature_name;
 pub(crate) use spec::Script;
 
-use crate::description::Description;
+use crate::description::{Description, queue_or_workspace};
 use crate::failure::Failure;
 use crate::job::task;
 use crate::options::{Options, Resources};
@@ -110,7 +110,7 @@ pub(crate) async fn submit(
     let (mut job_file, description) = spec::build(session, options, &resolved_job, script)?;
     job_file["env"][task::SUPPORT_VARIABLE] = "1".into();
     let request = v1::SubmitRequest {
-        workspace: options.text("account").unwrap_or_default().into(),
+        workspace: queue_or_workspace(options.text("account").unwrap_or_default()),
         format: v1::SpecFormat::Json.into(),
         submit_dir: description.directory.clone(),
         dry_run: options.has("test-only"),
@@ -145,10 +145,19 @@ fn submission_failure(program: Program, reason: &str) -> Failure {
 }
 
 /// The failure for a job that the coordinator has not accepted.
-fn failure_from_coordinator_error(program: Program, error: yard_sdk::Error) -> Failure {
+fn failure_from_coordinator_error(
+    program: Program,
+    workspace: &str,
+    error: yard_sdk::Error,
+) -> Failure {
     if let Some(problem) = error.problems.iter().find(|problem| problem.field == "workspace") {
         let reason = "Invalid account or account/partition combination specified";
-        let hint = format!("--account names a workspace: {}", problem.message);
+        let name = if workspace.is_empty() {
+            "a workspace"
+        } else {
+            &format!("the workspace {workspace}")
+        };
+        let hint = format!("--account names {name}: {}", problem.message);
         return submission_failure(program, reason).hint(hint).hint(&problem.fix);
     }
     // Report each problem without its line number: the user has never seen the generated job file.
@@ -167,13 +176,15 @@ fn find_queue<'a>(
     if let [first, _, ..] = names[..] {
         program.warn(&format!("a job waits in one partition, so only {first} is used"));
     }
-    let is_requested = |queue: &&v1::Queue| names.first().is_none_or(|name| queue.name == *name);
+    let name = names.first().map(|name| queue_or_workspace(name));
+    let is_requested = |queue: &&v1::Queue| name.as_ref().is_none_or(|name| queue.name == *name);
     inventory.queues.iter().find(is_requested).ok_or_else(|| {
         let queues =
             Vec::from_iter(inventory.queues.iter().map(|queue| queue.name.as_str())).join(", ");
+        let missing = name.as_ref().map(|name| format!("there is no queue {name}; "));
         Rejection::new(
             "Invalid partition name specified",
-            format!("a partition is one of the queues: {queues}"),
+            format!("{}a partition is one of the queues: {queues}", missing.unwrap_or_default()),
         )
         .with_detail(format!("invalid partition specified: {}", partitions.unwrap_or_default()))
     })

@@ -24,9 +24,11 @@ pub(super) async fn send(
     // Every batch job has a secret, so warn about its readers only if it matters.
     let is_relevant = job_file.get("secrets").is_some()
         || exported_variables(&job_file).iter().any(|(name, value)| looks_like_secret(name, value));
+    let workspace = request.workspace.clone();
     let result = session.cluster.client.submit(with_secret_environment(request, job_file)).await;
-    let mut response =
-        result.map_err(|error| failure_from_coordinator_error(session.program, error.into()))?;
+    let mut response = result.map_err(|error| {
+        failure_from_coordinator_error(session.program, &workspace, error.into())
+    })?;
     response.warnings.retain(|warning| is_relevant || warning.field != "secrets");
     Ok(response)
 }

@@ -218,10 +218,11 @@ fn describe(
     let submit_directory =
         submit_directory.map_err(|error| Failure::io("read the current directory", &error))?;
     let directory = normalize(&submit_directory.join(options.text("chdir").unwrap_or_default()));
+    let partition = crate::syntax::list(options.text("partition").unwrap_or_default()).next();
     let mut variables = variables::from_pairs([
         ("SLURM_CLUSTER_NAME", session.cluster_name().into()),
         ("SLURM_JOB_NAME", resolved_job.name.into()),
-        ("SLURM_JOB_PARTITION", resolved_job.queue.into()),
+        ("SLURM_JOB_PARTITION", partition.unwrap_or(resolved_job.queue).into()),
         ("SLURM_JOB_QOS", "normal".into()),
         ("SLURM_SUBMIT_DIR", submit_directory.to_string_lossy().into()),
         ("SLURM_SUBMIT_HOST", host_name()),
@@ -273,6 +274,8 @@ fn option_variables(options: &Options, resolved_job: &ResolvedJob<'_>) -> Variab
     let implies_one_thread = options.text("hint") == Some("nomultithread");
     let open_mode = options.text("open-mode").and_then(|mode| mode.get(..1));
     let derived = [
+        // Slurm stores accounts in lower case.
+        ("SLURM_JOB_ACCOUNT", options.text("account").map(str::to_lowercase)),
         ("SLURM_OPEN_MODE", open_mode.map(str::to_ascii_lowercase)),
         ("SLURM_NTASKS", slurm_task_count.clone()),
         ("SLURM_NPROCS", slurm_task_count),

@@ -70,3 +70,29 @@ fn why_names_an_output_file_that_the_submitter_cannot_see() {
     let text = why("mv logs submitted; mkdir logs");
     assert!(text.contains(note), "{text}");
 }
+
+#[test]
+fn partitions_and_accounts_may_have_any_characters() {
+    let user = SlurmUser::new(Cluster::start(1));
+    let sbatch = "sbatch --parsable --hold -p Lab_GPU -A abc@h100 -o out \
+                  --wrap 'srun printenv SLURM_JOB_PARTITION SLURM_JOB_ACCOUNT'";
+    for (kind, name) in [("queue", "lab_gpu"), ("workspace", "abc-h100")] {
+        user.shell(sbatch).run_expecting(1).assert_stderr_has(&[name]);
+        user.cluster.yard(&[kind, "create", name]).run_ok();
+    }
+    let [job, canceled_job] = [(); 2].map(|()| user.run_script(sbatch));
+    user.run_script(&format!("scancel -p Lab_GPU -A abc@h100 {canceled_job}"));
+    for (command, expected) in [
+        ("squeue -h -p Lab_GPU -A abc@h100 -o '%P %a'", "Lab_GPU abc@h100"),
+        ("squeue -h -p lab_gpu -A abc-h100 -o %i", &job),
+        ("sacct -nXP -r Lab_GPU -A abc@h100 -o Partition,Account | uniq", "Lab_GPU|abc@h100"),
+        ("scontrol show job | grep -o 'Partition=.*' | uniq", "Partition=Lab_GPU"),
+        ("scontrol show partition Lab_GPU | sed -n 1p", "PartitionName=Lab_GPU"),
+        ("sinfo -h -p Lab_GPU -o '%P %D'", "Lab_GPU 1"),
+    ] {
+        assert_eq!(user.run_script(command), expected, "{command}");
+    }
+    user.run_script(&format!("scontrol release {job}"));
+    user.cluster.yard(&["wait", &job]).run_ok();
+    assert_eq!(user.run_script("cat out"), "Lab_GPU\nabc@h100");
+}
