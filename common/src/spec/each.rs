@@ -32,8 +32,8 @@ pub struct Row {
     typed_values: Vec<(usize, ParamValue)>,
 }
 
-/// A value of a row, usually untyped text. If the row was generated to retry a task of a sweep, the
-/// value keeps the type that it had in the sweep.
+/// A value of a row: untyped text, or else null, a list or a mapping. If the row was generated to
+/// retry a task of a sweep, a string also keeps its type.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Cell {
     text: Text,
@@ -42,18 +42,27 @@ struct Cell {
 
 impl SpecValue for Cell {
     fn read(node: &Node, walk: &mut Walk) -> Option<Cell> {
-        let Some(typed_node) = node.get(TYPED_KEY) else {
-            return Some(Cell { text: Text::read(node, walk)?, typed_value: None });
+        let ValueList { mut texts, mut typed_values } = match (&node.value, node.get(TYPED_KEY)) {
+            (Value::Scalar(..), _) if !node.is_null() => {
+                return Some(Cell { text: Text::read(node, walk)?, typed_value: None });
+            }
+            (_, Some(list @ Node { value: Value::List(_), .. })) => {
+                ValueList::read_typed(list, walk)?
+            }
+            _ => ValueList::read_constant(node, walk)?,
         };
-        let ValueList { mut texts, mut typed_values } = ValueList::read_typed(typed_node, walk)?;
         let typed_value = typed_values.pop().filter(|value| !value.survives_inference_in_row());
         Some(Cell { text: texts.pop()?, typed_value })
     }
 
     fn write(&self, detail: JsonDetail) -> Json {
         match &self.typed_value {
-            // Always write the canonical form, `{typed: [..]}`. With `AllFields`, `write_values`
-            // would write a plain list, which is not a valid cell.
+            Some(value)
+                if detail == JsonDetail::AllFields && !matches!(value, ParamValue::Text(_)) =>
+            {
+                Json::Literal(value.to_json())
+            }
+            // The canonical form, `{typed: [..]}`.
             Some(_) => write_values(&[], self.typed_value.as_slice(), JsonDetail::NonDefaultFields),
             None => self.text.write(detail),
         }
@@ -131,6 +140,15 @@ impl Row {
         &self.params
     }
 
+    /// The row as a JSON object, in which a value is a string unless it has a stored type.
+    #[must_use]
+    pub fn to_json(&self) -> String {
+        let to_member = |(name, cell): (&Ident, Cell)| {
+            (name.to_string(), cell.typed_value.unwrap_or(ParamValue::Text(cell.text.to_string())))
+        };
+        ParamValue::Map(self.cells().map(to_member).collect()).to_json()
+    }
+
     /// The name and the typed value of each parameter.
     pub(super) fn typed_params(&self) -> Vec<(String, ParamValue)> {
         let to_param = |(name, Cell { text, typed_value }): (&Ident, Cell)| {
@@ -178,14 +196,6 @@ impl SpecValue for Row {
     const LIST_MAX: usize = ARRAY_EACH_ROWS_MAX;
 
     fn read(node: &Node, walk: &mut Walk) -> Option<Row> {
-        // All rows must have the same parameters, so null cannot be used to omit one.
-        let entries = walk.read_entries(node)?;
-        if let Some((key, value)) = entries.iter().find(|(_, value)| value.is_null()) {
-            let fix = "write \"\" for an empty value";
-            let issue = Issue::new(ErrorCode::WrongType, "this is null, not a string", fix);
-            walk.within(&key.text, |walk| walk.reject(value, issue));
-            return None;
-        }
         let mut params = Vec::new();
         let mut typed_values = Vec::new();
         for (name, Cell { text, typed_value }) in read_params(node, walk)? {

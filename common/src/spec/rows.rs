@@ -113,6 +113,7 @@ impl Rows {
         let is_single_value = first_line.starts_with('[') || !first_line.trim_end().ends_with('}');
         if is_single_value {
             let Some(node) = parse_lenient_json(text, problems) else { return };
+            let is_list = matches!(node.value, Value::List(_));
             let items = match node.value {
                 Value::List(items) => items,
                 value @ (Value::Map(_) | Value::Scalar(..)) => vec![Node { value, ..node }],
@@ -125,7 +126,10 @@ impl Rows {
                     break;
                 }
             }
-            return self.reject_column_layout(problems);
+            if !is_list {
+                self.reject_column_layout(problems);
+            }
+            return;
         }
         for (line_offset, line) in (0..).zip(text.lines()).filter(|(_, line)| has_content(line)) {
             let mut line_problems = Problems::default();
@@ -148,12 +152,21 @@ impl Rows {
         self.reject_column_layout(problems);
     }
 
-    /// Rejects a table that is stored column by column, as pandas writes JSON by default.
+    /// Rejects a file whose only mapping is a table, and not a row: it has a column per key, as
+    /// pandas writes JSON by default, or has the rows under a key.
     fn reject_column_layout(&mut self, problems: &mut Problems) {
         let [Node { value: Value::Map(columns), at }] = self.list.as_slice() else { return };
-        let is_column = |(_, node): &(Key, Node)| matches!(node.value, Value::Map(_));
-        if !columns.is_empty() && columns.iter().all(is_column) {
-            let message = "this table is stored by columns, but each task needs a row";
+        let may_be_document = !self.file.ends_with(".jsonl") && !self.file.ends_with(".ndjson");
+        let is_map = |node: &Node| matches!(node.value, Value::Map(_));
+        let is_column = |(_, node): &(Key, Node)| {
+            is_map(node) || may_be_document && matches!(node.value, Value::List(_))
+        };
+        let has_rows = |(_, node): &(Key, Node)| {
+            may_be_document && matches!(&node.value, Value::List(items) if items.iter().any(is_map))
+        };
+        if !columns.is_empty() && columns.iter().all(is_column) || columns.iter().any(has_rows) {
+            let message =
+                "this table is stored by columns or under a key, but each task needs a row";
             let fix = "write a list of rows; in pandas: to_json(..., orient=\"records\")";
             problems.push(syntax_problem(at.line, at.column, message, fix));
             self.list.clear();
@@ -172,9 +185,10 @@ impl Rows {
                 };
                 Value::Map(entries.into_iter().map(relocate_entry).collect())
             }
-            // A list is invalid in a row and is rejected as a whole, so its items need no
-            // locations.
-            other @ (Value::List(_) | Value::Scalar(..)) => other,
+            Value::List(items) => Value::List(
+                items.into_iter().map(|item| self.with_file_locations(item, line_offset)).collect(),
+            ),
+            scalar @ Value::Scalar(..) => scalar,
         };
         Node { value, at }
     }

@@ -53,7 +53,7 @@ fn try_read(text: &str, rows: &mut Rows, problems: &mut Problems) -> Result<(), 
     if let Some((line, _)) = data_records.iter().find(looks_like_comment) {
         rows.notes.push(format!("line {line} begins with #, but is read as a row, not a comment"));
     }
-    rows.notes.extend(header_like_row_note(header, &column_indexes, data_records));
+    rows.notes.extend(residue_note(header, &column_indexes, data_records));
     if let ([column_index], [_, ..]) = (column_indexes.as_slice(), &*data_records) {
         let task_count = data_records.len();
         let name = header[*column_index].text.to_ascii_uppercase();
@@ -214,9 +214,9 @@ fn check_first_line(
     Ok(())
 }
 
-/// Returns a note for the user if a row is probably part of a header: a row of units below the
-/// names, or a repetition of the names, as in tables that were concatenated.
-fn header_like_row_note(
+/// Returns a note for the user if a row is probably no task: a repetition of the header, as in
+/// tables that were concatenated, or a row with a text or a total in a numeric column.
+fn residue_note(
     header: &[Field],
     column_indexes: &[usize],
     data_records: &[Record],
@@ -232,29 +232,78 @@ fn header_like_row_note(
             "line {line_number} repeats the header, but becomes a task; remove it"
         ));
     }
-    let ((line_number, first_row), other_rows) = data_records.split_first()?;
-    let is_number = |field: &Field| field.text.parse::<f64>().is_ok();
-    let is_keyword =
-        |field: &Field| KEYWORDS_AMONG_NUMBERS.contains(&field.text.to_ascii_lowercase().as_str());
-    let numeric_columns = column_indexes.iter().copied().filter(|index| {
-        let other_values = || other_rows.iter().map(|(_, fields)| &fields[*index]);
-        other_values().any(is_number)
-            && other_values().all(|field| is_number(field) || is_keyword(field))
-    });
-    let numeric_columns: Vec<usize> = numeric_columns.collect();
     // A line that begins with `#` already gets a note.
-    if numeric_columns.iter().any(|index| is_number(&first_row[*index]))
-        || first_row[0].text.starts_with('#')
-    {
-        return None;
+    let rows = data_records.iter().filter(|(_, fields)| !fields[0].text.starts_with('#'));
+    let rows = Vec::from_iter(rows);
+    let is_text = |field: &Field| {
+        number(field).is_none()
+            && !KEYWORDS_AMONG_NUMBERS.contains(&field.text.to_ascii_lowercase().as_str())
+    };
+    // Each numeric column, and whether it has so many numbers that any text is suspect.
+    let numeric_columns = Vec::from_iter(column_indexes.iter().filter_map(|&index| {
+        let cells = rows.iter().map(|(_, fields)| &fields[index]);
+        let number_count = cells.clone().filter_map(number).count();
+        let text_count = cells.filter(|field| is_text(field)).count();
+        (number_count >= text_count.max(1)).then_some((index, number_count >= 3 * text_count))
+    }));
+    let text_note = rows.iter().enumerate().find_map(|(position, (line, fields))| {
+        let has_number = numeric_columns.iter().any(|(index, _)| number(&fields[*index]).is_some());
+        // The errors of formulas begin with `#`, as in `#DIV/0!`.
+        let (index, _) = numeric_columns.iter().find(|(index, is_suspect)| {
+            is_text(&fields[*index])
+                && (*is_suspect || !has_number || fields[*index].text.starts_with('#'))
+        })?;
+        let guess = if position == 0 && !has_number { "looks like a row of units: " } else { "" };
+        Some(format!(
+            "line {line} becomes a task, but {guess}{} is {}, and a number in other rows",
+            header[*index].text,
+            escaped_excerpt(&fields[*index].text)
+        ))
+    });
+    let total_note = || {
+        let indexes = Vec::from_iter(numeric_columns.iter().map(|(index, _)| *index));
+        let line = find_total_row(&rows, &indexes)?;
+        Some(format!("line {line} becomes a task, but has the sums or means of the rows above"))
+    };
+    Some(text_note.or_else(total_note)? + "; remove the line unless you mean it")
+}
+
+fn number(field: &Field) -> Option<f64> {
+    field.text.parse().ok()
+}
+
+/// The line of the first row in which each number is the sum or the mean of those above it.
+fn find_total_row(rows: &[&Record], numeric_indexes: &[usize]) -> Option<u32> {
+    let mut columns = vec![(Vec::<f64>::new(), 0.0); numeric_indexes.len()];
+    for (position, (line, fields)) in rows.iter().enumerate() {
+        let mut is_total = position >= 2;
+        // Columns such as `8, 8, 8` and `1, 2, 3` have totals by chance, and are not counted.
+        let mut telling_count = 0;
+        let mut number_count = 0;
+        for (index, (above, sum)) in numeric_indexes.iter().zip(&mut columns) {
+            let Some(value) = number(&fields[*index]) else { continue };
+            let is_shown_as = |exact: f64| {
+                let decimals = fields[*index].text.split_once('.').map(|(_, digits)| digits.len());
+                let rounding = decimals.map_or(0.0, |count| 0.5 * 0.1_f64.powi(count as i32));
+                (exact - value).abs() <= rounding + 1e-9 * value.abs()
+            };
+            is_total &= is_shown_as(*sum) || is_shown_as(*sum / above.len() as f64);
+            if let (true, [.., a, b]) = (is_total, &above[..]) {
+                telling_count += usize::from(!is_shown_as(2.0 * b - a) && !above.contains(&value));
+            }
+            above.push(value);
+            *sum += value;
+            number_count += 1;
+        }
+        // A total is the last row and has a label, or has more evidence in its numbers.
+        let has_label = fields.iter().filter(|field| !field.is_blank()).count() > number_count;
+        let is_last = position + 1 == rows.len();
+        let evidence = telling_count * position + usize::from(has_label) + usize::from(is_last);
+        if is_total && evidence >= if has_label { 4 } else { 6 } {
+            return Some(*line);
+        }
     }
-    let index = *numeric_columns.iter().find(|index| !is_keyword(&first_row[**index]))?;
-    Some(format!(
-        "line {line_number} becomes a task, but looks like a row of units: {} is {}, and a \
-         number in the other rows; remove the line unless you mean it",
-        header[index].text,
-        escaped_excerpt(&first_row[index].text)
-    ))
+    None
 }
 
 /// The notation of a decimal number.

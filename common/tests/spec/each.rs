@@ -49,6 +49,29 @@ fn a_json_string_that_becomes_a_number_or_boolean_causes_a_note() {
 }
 
 #[test]
+fn a_row_takes_the_values_that_a_sweep_takes() {
+    for value in ["[64, 64]", "[]", "null", r#"{"a": ["1", 0.50]}"#, r#"{"typed": true}"#] {
+        let sweep = JobSpec::from_yaml(&format!("command: a\nsweep: {{x: [{value}]}}")).unwrap();
+        let row = format!("{{\"x\": {value}}}");
+        let draft = Draft::read(format!("command: a\narray: {{each: [{row}]}}").as_bytes(), None);
+        let inline = draft.validate().unwrap();
+        let printed = JobSpec::from_yaml(&draft.resolved_yaml(&inline)).unwrap();
+        let from_list = spec_with_rows("p.json", &format!("[{row}]"));
+        let from_lines = spec_with_rows("p.jsonl", &format!("{row}\n{row}"));
+        for spec in [inline, printed, from_list, from_lines] {
+            let spec = JobSpec::from_json(&spec.to_json()).unwrap();
+            assert_eq!(spec.parameters(0), sweep.parameters(0));
+            assert_eq!(spec.typed_parameters(0), sweep.typed_parameters(0));
+        }
+    }
+    assert_eq!(spec_with_rows("p.jsonl", r#"{"dims": [64, 64]}"#).task_count(), Some(1));
+    for table in [r#"{"a": [1, 2], "b": [3, 4]}"#, r#"{"name": "a", "trials": [{"a": 1}]}"#] {
+        let problems = parameter_file_problems("p.json", table.as_bytes());
+        assert!(problems[0].fix.contains("a list of rows"), "{problems:?}");
+    }
+}
+
+#[test]
 fn row_values_are_kept_verbatim() {
     let json_lines =
         "{\"lr\": 1e-4, \"ok\": true, \"s\": \"a b\"}\r\n\n{\"s\":\"\",\"ok\":false,\"lr\":2}\n";
@@ -93,14 +116,14 @@ fn csv_quoting_is_parsed_and_errors_have_a_location() {
 
 #[test]
 fn every_problem_in_a_parameter_file_has_its_line() {
-    let text =
-        "{\"lr\": 1}\n{\"lr\": [1]}\n{\"l r\": 1}\n\n{\"lr\" 1}\n[1]\n{\"lr\": 1, \"lr\": 2}\n";
+    let text = "{\"lr\": 1}\n{\"lr\": [\"\\u0000\"]}\n{\"l r\": 1}\n\n\
+                {\"lr\" 1}\n[1]\n{\"lr\": 1, \"lr\": 2}\n";
     let mut draft = draft_with_rows(None, "p.jsonl", text.as_bytes());
     draft.set("nodes", "x", "--nodes");
     let reported_problems = draft.validate().unwrap_err();
     let expected = [
         "--nodes nodes",
-        "p.jsonl:2:8 array.each[1].lr",
+        "p.jsonl:2:9 array.each[1].lr[0]",
         "p.jsonl:3:2 array.each[2].l r",
         "p.jsonl:5:7 ",
         "p.jsonl:6:1 array.each[3]",

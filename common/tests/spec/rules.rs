@@ -86,8 +86,6 @@ const MISTAKES: &[(&str, ErrorCode, &str)] = &[
     ("{command: a, array: {each: {lr: 1}}}", WrongType, "array.each"),
     ("{command: a, array: {each: [lr]}}", WrongType, "array.each[0]"),
     ("{command: a, array: {each: [{}]}}", FieldMissing, "array.each[0]"),
-    ("{command: a, array: {each: [{a: 1}, {a: [1]}]}}", WrongType, "array.each[1].a"),
-    ("{command: a, array: {each: [{a: null}]}}", WrongType, "array.each[0].a"),
     ("{command: a, array: {each: [{a-b: 1}]}}", BadName, "array.each[0].a-b"),
     ("{command: a, array: {each: [{a: 1, A: 2}]}}", Conflict, "array.each[0]"),
     ("{command: a, array: {each: [{a: 1}, {b: 1}]}}", Conflict, "array.each[1]"),

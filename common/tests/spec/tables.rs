@@ -87,10 +87,8 @@ fn json_lists_and_json_lines_give_the_same_rows() {
     assert_eq!(formatted_rows("p.json", b"{\n  \"lr\": 1\n}\n"), ["lr=1"]);
     for (text, expected_location, expected_text) in [
         ("{\"lr\":NaN}", "p.csv:1:7", "NaN is not valid JSON; write \"nan\""),
-        ("{\"a\":null}\n{\"a\":null}\n", "p.csv:1:6", "write \"\" for an empty value"),
         ("{\"lr\":{\"0\":1},\"n\":{\"0\":2}}", "p.csv:1:1", "orient=\"records\""),
         ("[{\"l r\":1},\n{\"l r\":2}]", "p.csv:1:3", "l_r"),
-        ("[{\"a\":1},\n{\"a\":[2]}]", "p.csv:2:6", "write a single value"),
     ] {
         let (location, message) = expect_one_problem(text);
         assert!(
@@ -170,7 +168,7 @@ fn headerless_lists_and_comment_like_rows_cause_notes() {
 }
 
 #[test]
-fn a_row_of_units_or_a_repeated_header_does_not_silently_become_a_task() {
+fn spreadsheet_residue_does_not_silently_become_a_task() {
     for (text, expected_note) in [
         (
             "lr,time\n-,s\n0.1,60\n0.2,90\n",
@@ -178,6 +176,18 @@ fn a_row_of_units_or_a_repeated_header_does_not_silently_become_a_task() {
         ),
         ("name;mass\n;[kg]\na;0,5\n", Some("line 2 becomes a task")),
         ("lr,n\n1,2\nlr,n\n3,4\n", Some("line 3 repeats the header")),
+        ("id,a,n\nx,0.25,800\ny,0.5,1000\nz,0.001,20000\nTotal,0.751,21800\n", Some("line 5")),
+        ("id,a,n\nx,0.1,8\ny,0.2,8\nz,0.7,8\nMittel,0.33,8\n", Some("line 5")),
+        ("a,n\n1,10\n2,20\n3,30\n6,60\n", Some("line 5")),
+        ("id,a,n\nx,1,10\ny,4,30\nSubtotal,5,40\nz,2,20\n", Some("line 4")),
+        ("lr,n\n0.1,10\n0.2,35\nTotal,45\n", Some("line 4")),
+        ("lr,n\n0.1,10\n0.2,35\nSource: Ann,\n", Some("line 4")),
+        ("n,lr\n1,0.1\n2,#DIV/0!\n", Some("line 3")),
+        ("n,lr\n1,0.1\n2,n/a\n3,0.5\n4,0.7\n", Some("line 3")),
+        ("id,seed,fold,n\na,1,1,8\nb,2,2,8\nc,3,3,8\n", None),
+        ("id,seed\na,0\nb,1\nc,2\nd,3\n", None),
+        ("seed\n1\n3\n4\n", None),
+        ("a,b\n1,1\n1,3\n3,1\n3,3\n", None),
         ("depth,model\nNone,a\n3,b\n", None),
         ("size,n\nlarge,1\n3,2\n", None),
         ("model,data\na,b\nc,d\n", None),

@@ -7,7 +7,6 @@
 use super::{SUBMIT_CONTEXT_ORIGIN, UncheckedJob};
 use crate::code::GeneratedFiles;
 use crate::error::Error;
-use serde_json::{Map, Value};
 use std::num::NonZeroUsize;
 use std::path::Path;
 use yard_common::image::NO_IMAGE;
@@ -55,7 +54,7 @@ pub(super) fn group_rows(draft: &mut Draft, rows_per_task: NonZeroUsize) -> Extr
             let (_, value) = &row.params()[0];
             value.to_string()
         } else {
-            row_to_json(row)
+            row.to_json()
         }
     };
     let row_file = |(task_index, task_rows): (usize, &[Row])| {
@@ -106,9 +105,4 @@ impl UncheckedJob {
         }
         Ok(())
     }
-}
-
-fn row_to_json(row: &Row) -> String {
-    let fields = row.params().iter().map(|(name, value)| (name.to_string(), value.as_str().into()));
-    Value::Object(fields.collect::<Map<_, _>>()).to_string()
 }

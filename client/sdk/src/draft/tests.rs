@@ -242,7 +242,7 @@ fn array_flag_merges_with_array_fields_from_set_and_the_job_file() {
 fn parameter_file_problems_are_reported_with_those_of_the_job_file() {
     let mut source = job_source(Some("job.yaml"), &[]);
     source.each = Some("p.jsonl".into());
-    let rows = b"{\"lr\": 1}\n{\"lr\": [1]}\n{\"l r\": 1}\n{\"lr\" 1}\n{\"seed\": 1}\n";
+    let rows = b"{\"lr\": 1}\n{\"lr\": \"\\u0000\"}\n{\"l r\": 1}\n{\"lr\" 1}\n{\"seed\": 1}\n";
     let error =
         try_prepare_with_rows(&source, Some(b"command: x\nndoes: 2\n"), |_| Ok(rows.to_vec()))
             .unwrap_err();
