@@ -7,12 +7,16 @@
 //! | [`recording`] | all series of one attempt on one node, as they are sent and stored |
 //! | [`steps`] | the timing of an attempt's training steps, and of its checkpoint saves |
 //! | [`report`] | one line of the socket protocol, or of a JSON Lines file |
+//! | [`mod@file`] | a metrics file in JSON or CSV |
 //! | [`logs`] | extracts reports from log lines |
 //! | `number` | reads numbers as programs print them |
 //! | [`tfevents`] | TensorBoard event files |
+//! | [`event_names`] | the names of their series |
 //! | [`limits`] | the limits that this crate enforces |
 #![forbid(unsafe_code)]
 
+pub mod event_names;
+pub mod file;
 pub mod limits;
 pub mod logs;
 mod number;

@@ -29,6 +29,11 @@ pub const PACKAGE_NAMES_MAX: usize = 1_000;
 /// The maximum size of a TensorBoard event. A larger event, such as an image or a graph, is
 /// skipped.
 pub const TENSORBOARD_EVENT_BYTES_MAX: u64 = 4 << 20;
+/// The maximum size of a JSON value in a metrics file. A larger one is read line by line.
+pub const FILE_RECORD_BYTES_MAX: usize = 8 << 20;
+/// How many values of a metrics file are remembered. Later ones are reported again if the job
+/// rewrites the file.
+pub const FILE_VALUES_REMEMBERED_MAX: usize = 4 << 20;
 /// The maximum number of log lines of the Hugging Face Trainer that wait to be paired with a
 /// progress bar update. Above this limit, the oldest lines are reported unpaired.
 pub const UNPAIRED_LINES_MAX: usize = 65_536;

@@ -54,6 +54,21 @@ pub struct Recording {
     /// The names of the metrics whose steps the job has not numbered; `None` if there are none.
     #[n(7)]
     pub unnumbered_names: Option<BTreeSet<String>>,
+    /// The renames of series, by their position in the attempt; `None` if there are none.
+    #[n(8)]
+    pub renames: Option<BTreeMap<u32, Rename>>,
+}
+
+/// Moves points to another series, in whichever batch they arrive.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct Rename {
+    #[n(0)]
+    old_key: SeriesKey,
+    /// The indexes of the points. Another series may use the old name afterwards.
+    #[n(1)]
+    indexes: Range<u64>,
+    #[n(2)]
+    new_name: String,
 }
 
 impl Recording {
@@ -106,10 +121,34 @@ impl Recording {
                 self.series.entry(key).or_default().merge(series);
             }
         }
+        for (position, rename) in other.renames.into_iter().flatten() {
+            if (position as usize) < SERIES_MAX && rename.new_name.len() <= METRIC_NAME_BYTES_MAX {
+                self.renames.get_or_insert_default().insert(position, rename);
+            }
+        }
+        self.apply_renames();
         other.warnings.iter().for_each(|warning| _ = self.add_warning(warning));
         if self.packages.is_empty() {
             self.packages = other.packages;
             self.packages.truncate(PACKAGE_NAMES_MAX);
+        }
+    }
+
+    fn apply_renames(&mut self) {
+        for Rename { old_key, indexes, new_name } in self.renames.iter().flat_map(BTreeMap::values)
+        {
+            let Some(Series { points, is_downsampled }) = self.series.remove(old_key) else {
+                continue;
+            };
+            let (moved, kept) =
+                points.into_iter().partition(|point| indexes.contains(&point.index));
+            let new_key = SeriesKey { name: new_name.clone(), rank: old_key.rank };
+            for (key, points) in [(new_key, moved), (old_key.clone(), kept)] {
+                let series = Series { points, is_downsampled };
+                if !series.points.is_empty() {
+                    self.series.entry(key).or_default().merge(series);
+                }
+            }
         }
     }
 
@@ -173,6 +212,9 @@ pub struct Recorder {
     default_rank: u32,
     first_step: u64,
     last_points: BTreeMap<SeriesKey, Point>,
+    /// For each name that a rename has freed, the index of its next point.
+    first_indexes: BTreeMap<SeriesKey, u64>,
+    rename_count: u32,
     step_timer: StepTimer,
     /// The batch that is being filled. Every batch repeats all earlier warnings.
     batch: Recording,
@@ -200,6 +242,9 @@ impl Recorder {
         let wall_ms = report.wall_ms.unwrap_or(now_wall_ms);
         self.batch.total_steps = report.total_steps.or(self.batch.total_steps);
         self.has_changes |= !report.values.is_empty() || report.total_steps.is_some();
+        for (name, new_name) in report.renames {
+            self.rename(SeriesKey { name, rank }, new_name);
+        }
         for (name, value) in report.values {
             let key = SeriesKey { name, rank };
             let last_point = self.last_points.get(&key);
@@ -211,7 +256,7 @@ impl Recorder {
             }
             let next_step =
                 last_point.map_or(self.first_step, |last_point| last_point.step.saturating_add(1));
-            let index = last_point.map_or(0, |last_point| last_point.index + 1);
+            let index = last_point.map_or(self.first_index(&key), |point| point.index + 1);
             let point = Point { index, step: report.step.unwrap_or(next_step), wall_ms, value };
             let is_numbered_by_job = report.step.is_some();
             self.step_timer.record_step(StepTime { wall_ms, step: point.step }, is_numbered_by_job);
@@ -268,6 +313,30 @@ impl Recorder {
         batch
     }
 
+    /// Does nothing unless the new name is valid, and was never used.
+    fn rename(&mut self, old_key: SeriesKey, new_name: String) {
+        let new_key = SeriesKey { name: new_name.clone(), rank: old_key.rank };
+        if self.rename_count as usize >= SERIES_MAX
+            || self.last_points.contains_key(&new_key)
+            || self.first_indexes.contains_key(&new_key)
+            || self.new_series_problem(&new_name).is_some()
+        {
+            return;
+        }
+        let Some(last_point) = self.last_points.remove(&old_key) else { return };
+        let indexes = self.first_index(&old_key)..last_point.index + 1;
+        self.last_points.insert(new_key, last_point);
+        self.first_indexes.insert(old_key.clone(), indexes.end);
+        let rename = Rename { old_key, indexes, new_name };
+        self.batch.renames.get_or_insert_default().insert(self.rename_count, rename);
+        self.rename_count += 1;
+        self.has_changes = true;
+    }
+
+    fn first_index(&self, key: &SeriesKey) -> u64 {
+        self.first_indexes.get(key).copied().unwrap_or(0)
+    }
+
     /// Why a new series with this name cannot be added; `None` if it can.
     fn new_series_problem(&self, name: &str) -> Option<String> {
         let fix = if name.is_empty() || name.len() > METRIC_NAME_BYTES_MAX {
@@ -320,6 +389,26 @@ mod tests {
         let steps: Vec<u64> = points.map(|point| point.step).collect();
         assert_eq!(steps, [50, 70, 71]);
         assert_eq!(merged.batch_numbers.len(), 1, "the batch numbers form one range");
+    }
+
+    #[test]
+    fn renames_apply_to_batches_in_any_order() {
+        let mut recorder = Recorder::default();
+        let lines = ["{a: 1}", "{_rename: [a, b], b: 2, a: 3}", "{_rename: [b, c], c: 4}"];
+        let batches = lines.map(|line| {
+            recorder.record(Report::parse(line), NOW_WALL_MS);
+            recorder.take_batch().to_bytes()
+        });
+        for order in [[0, 1, 2], [0, 2, 1], [1, 0, 2], [1, 2, 0], [2, 0, 1], [2, 1, 0]] {
+            let mut merged = Recording::default();
+            for index in order {
+                merged.merge(Recording::from_bytes(&batches[index]).unwrap());
+            }
+            let values = merged.series.iter().flat_map(|(key, series)| {
+                series.points.iter().map(|point| format!("{}{}", key.name, point.value))
+            });
+            assert_eq!(Vec::from_iter(values), ["a3", "c1", "c2", "c4"], "{order:?}");
+        }
     }
 
     #[test]

@@ -5,7 +5,7 @@
 
 use crate::limits::REPORT_BYTES_MAX;
 use crate::number;
-use serde_json::{Map, Value};
+use serde_json::{Map, Value, json};
 
 /// The keys under which programs write the step, in order of precedence.
 pub(crate) const STEP_KEYS: [&str; 5] = ["step", "global_step", "_step", "iteration", "iter"];
@@ -29,6 +29,9 @@ pub struct Report {
     pub rank: Option<u32>,
     /// The time of the report. `None` means the time at which it is recorded.
     pub wall_ms: Option<u64>,
+    /// The old and the new name of series that are renamed before the values are recorded. The
+    /// reader of event files sends them, in the field `_rename`.
+    pub renames: Vec<(String, String)>,
     /// Warnings for the user: about input that could not be parsed, or from the field `_warning`.
     pub problems: Vec<String>,
 }
@@ -84,6 +87,9 @@ impl Report {
         if let Some(Value::String(text)) = fields.remove("_warning") {
             report.problems.push(text);
         }
+        if let Some(names) = fields.remove("_rename") {
+            report.renames.extend(serde_json::from_value(names).ok());
+        }
         report.add_values("", fields);
         Ok(report)
     }
@@ -125,7 +131,10 @@ impl Report {
             .problems
             .iter()
             .map(|text| format!("{{\"_warning\":{}}}\n", Value::from(text.as_str())));
-        value_lines.chain(problem_lines).collect()
+        let rename_lines = self.renames.iter().map(|(old_name, new_name)| {
+            format!("{{\"_rename\":{}{reserved_fields_json}}}\n", json!([old_name, new_name]))
+        });
+        rename_lines.chain(value_lines).chain(problem_lines).collect()
     }
 }
 
@@ -191,7 +200,7 @@ fn parse_integer(key: &str, value: &Value) -> Result<u64, String> {
 }
 
 /// Rewrites every scalar as a JSON string, so that a strict JSON parser accepts the line.
-fn quote_scalars(line: &str) -> String {
+pub(crate) fn quote_scalars(line: &str) -> String {
     let is_unquoted_char = |c: &char| !c.is_whitespace() && !"{}[],:\"'".contains(*c);
     let mut json = String::with_capacity(line.len() + 16);
     let mut chars = line.chars().peekable();

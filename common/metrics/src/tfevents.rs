@@ -157,25 +157,6 @@ impl EventReader {
     }
 }
 
-/// The prefix of the metric names from `directory`, which is relative to TensorBoard's log
-/// directory: `validation` gives `validation/`. Directory names that differ in every run are
-/// omitted, so that all attempts continue one series.
-#[must_use]
-pub fn metric_name_prefix(directory: &str) -> String {
-    let is_generated = |name: &str| name.starts_with("version_") || has_timestamp(name);
-    let components = directory.split('/').filter(|name| !name.is_empty() && !is_generated(name));
-    components.map(|name| format!("{name}/")).collect()
-}
-
-/// Whether a name has a date or a time, such as `Dec27_11-34-41_host` or `20261227-113441`.
-fn has_timestamp(name: &str) -> bool {
-    let digit_pattern: String =
-        name.chars().map(|c| if c.is_ascii_digit() { '0' } else { c }).collect();
-    ["00-00-00", "00:00:00", "00_00_00", "00000000"]
-        .iter()
-        .any(|timestamp| digit_pattern.contains(timestamp))
-}
-
 /// The first record of an event file.
 #[must_use]
 pub fn file_header() -> Vec<u8> {
@@ -252,11 +233,5 @@ mod tests {
             read_in_chunks(&[large_record, record_at_step(2, 2.0)].concat(), 1 << 20),
             (vec![2.0], 0)
         );
-    }
-
-    #[test]
-    fn generated_directories_are_not_part_of_names() {
-        let directories = ["", "Dec27_11-34-41_n1", "version_3", "20261227-113441/train", "fold1"];
-        assert_eq!(directories.map(metric_name_prefix), ["", "", "", "train/", "fold1/"]);
     }
 }

@@ -25,8 +25,8 @@ record! {
         /// Regular expressions for log lines. Each named group captures a metric, except for the
         /// groups `step` and `total_steps`.
         patterns: Vec<LogPattern> = Vec::new(),
-        /// JSON Lines file that the job appends to. The path starts at the working directory, and
-        /// may contain the job's variables.
+        /// JSON, JSON Lines or CSV file that the job writes. The path starts at the working
+        /// directory, and may contain the job's variables.
         file: Option<Word> = None,
         /// Directory of TensorBoard event files. The path follows the same rules as `file`.
         tensorboard: Option<Word> = None,

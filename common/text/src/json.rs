@@ -55,7 +55,8 @@ pub fn offset_in(text: &str, part: &str) -> usize {
 }
 
 /// The value that `text` starts with; `None` if it is not valid JSON, or is incomplete.
-pub(crate) fn first_value(text: &str) -> Option<&str> {
+#[must_use]
+pub fn first_value(text: &str) -> Option<&str> {
     // Mask a growing prefix, so that the cost depends on the value and not on the text after it.
     let mut prefix_len = 256;
     loop {

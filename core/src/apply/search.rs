@@ -7,6 +7,7 @@ use super::Context;
 use super::validation::check_range;
 use crate::command::{Object, Rejection, Reply};
 use crate::detail;
+use crate::feature;
 use crate::job::CompiledJob;
 use crate::limits::{SEARCH_BYTES_MAX, SEARCH_SAMPLES_MAX, SEARCH_TRIALS_MAX};
 use crate::mutant;
@@ -116,6 +117,12 @@ impl State {
     ) {
         let Job { compiled, search, .. } = &mut self.jobs[id];
         let (Some(policy), Some(search)) = (&compiled.search, search) else { return };
+        if self.feature_level >= feature::VERIFIED_RESULTS
+            && report.last_observation.is_none()
+            && let Some(trial) = search.trials.get_mut(&task)
+        {
+            (trial.last_observation, trial.improvements) = (None, None);
+        }
         let decided_trials = search.record_report(&policy.objective, task, report);
         self.apply_trial_decisions(context, id, decided_trials);
     }

@@ -12,7 +12,7 @@ pub struct MetricSources {
     /// Regular expressions that extract metrics from log lines.
     #[n(1)]
     pub patterns: Vec<String>,
-    /// A JSON Lines file. The path may contain variables.
+    /// A JSON or CSV file. The path may contain variables.
     #[n(2)]
     pub jsonl_file: Option<String>,
     /// A directory of TensorBoard event files. The path may contain variables.

@@ -45,7 +45,8 @@ pub struct TrialReport {
     /// For each rung that the attempt has reached, its first score at or after the rung's step.
     #[n(0)]
     pub rung_scores: Vec<Score>,
-    /// The attempt's latest metric value.
+    /// The attempt's latest metric value. `None` withdraws the trial's earlier values, because
+    /// their series was renamed.
     #[n(1)]
     pub last_observation: Option<MetricObservation>,
     /// Whether the training is over, so that stopping the trial early would save no time.

@@ -13,6 +13,7 @@ use yard_agent_base::prepare_error::PrepareError;
 use yard_agent_base::shim_dir::METRICS_SOCKET;
 use yard_agent_base::subprogram::Subprogram;
 use yard_agent_sys::EXTRA_FD;
+use yard_common::spec::placeholder::PARAM_PREFIX;
 use yard_core::launch::MetricSources;
 
 /// The reader's configuration file, in the shim's directory.
@@ -51,6 +52,8 @@ impl Sandbox {
                 Path::new(&*self.workdir.to_string_lossy()).join(expand_path(path, &variables));
             *path = absolute_path.components().collect::<PathBuf>().to_string_lossy().into();
         }
+        let parameters = variables.iter().filter(|(name, _)| name.starts_with(PARAM_PREFIX));
+        let parameter_values = Vec::from_iter(parameters.map(|(_, value)| value.clone()));
         let config = MetricReaderConfig {
             sources,
             // The reader puts this prefix before the ranks' paths. If the ranks run in a container,
@@ -69,6 +72,12 @@ impl Sandbox {
             problems,
             // The reader fills in the files' end positions before the ranks start.
             baseline_positions: Default::default(),
+            parameter_values: Some(parameter_values).filter(|values| !values.is_empty()),
+            search_metric: self
+                .launch
+                .trial
+                .as_ref()
+                .map(|trial| trial.objective.metric.to_string()),
         };
         let path = self.shim_dir.join(READER_CONFIG_FILE);
         let write_result =

@@ -1,4 +1,4 @@
-//! Reads a job's metric files as they grow: a JSON Lines file, and the event files below a
+//! Reads a job's metric files as they grow: a JSON or CSV file, and the event files below a
 //! TensorBoard directory.
 
 use super::event_writer::describe_other_writer;
@@ -7,17 +7,22 @@ use crate::limits::METRIC_DIRECTORY_ENTRIES_MAX;
 use minicbor::{Decode, Encode};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fs::{self, File};
-use std::io;
-use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
-use yard_metrics::limits::SERIES_MAX;
-use yard_metrics::report::{LineSplitter, Report};
-use yard_metrics::tfevents::{EventReader, metric_name_prefix};
+use std::io::{self, Read, Seek, SeekFrom};
+use std::ops::Range;
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
+use yard_metrics::event_names::EventNamer;
+use yard_metrics::file::FileReader;
+use yard_metrics::limits::{FILE_RECORD_BYTES_MAX, REPORT_BYTES_MAX, SERIES_MAX};
+use yard_metrics::report::Report;
+use yard_metrics::tfevents::EventReader;
 
-/// How many bytes before the read position are checksummed to detect a rewritten file.
-const CHECKSUMMED_TAIL_BYTES: u64 = 256;
+/// How many bytes before the read position are checksummed to detect a rewritten event file.
+const EVENT_FILE_TAIL_BYTES: u64 = 256;
+/// The same for a JSON or CSV file, whose end may stay the same.
+const TEXT_FILE_TAIL_BYTES: u64 = 64 * 1024;
 /// The warning for a metric whose steps appear in several event files.
 const OVERLAPPING_STEPS_WARNING: &str = "several event files have the same steps of a metric, so \
-    its series mixes them; give each job its own directory, and each run in it its own name";
+    its series mixes them; give each writer its own directory, with a name besides the time";
 
 /// How far a file was read.
 #[derive(Clone, Copy, Debug, Default, Encode, Decode)]
@@ -43,12 +48,13 @@ pub(super) struct MetricFileFollower<'a> {
     fields_with_values: BTreeSet<&'static str>,
     /// For each metric name, the path of the event file and the step of its last value.
     last_events: BTreeMap<String, (String, Option<u64>)>,
+    event_namer: EventNamer,
 }
 
 #[derive(Default)]
 struct FollowedFile {
     position: ReadPosition,
-    line_splitter: LineSplitter,
+    text_reader: FileReader,
     event_reader: EventReader,
     /// A description of this event file's writer, if the writer is not this attempt. The file is
     /// then ignored.
@@ -58,8 +64,20 @@ struct FollowedFile {
 /// A metric file, with its path as the ranks see it.
 struct MetricFile {
     path: String,
-    /// For an event file, the prefix of its metric names. `None` for a JSON Lines file.
-    metric_name_prefix: Option<String>,
+    /// For an event file, its directory below the TensorBoard directory. `None` for other files.
+    subdirectory: Option<String>,
+}
+
+impl MetricFile {
+    /// Where the checksummed bytes before `offset` start.
+    fn tail_start(&self, offset: u64) -> u64 {
+        let is_event_file = self.subdirectory.is_some();
+        offset.saturating_sub(if is_event_file {
+            EVENT_FILE_TAIL_BYTES
+        } else {
+            TEXT_FILE_TAIL_BYTES
+        })
+    }
 }
 
 /// Returns the current end position of every metric file, by path. The positions from before the
@@ -70,7 +88,8 @@ pub(super) fn end_positions(config: &MetricReaderConfig) -> BTreeMap<String, Rea
         let metadata = file.metadata().ok()?;
         let offset = metadata.len();
         let modified_at_ns = Some(modification_time_ns(&metadata));
-        let tail_checksum = tail_checksum(&file, offset).ok()?;
+        let tail_checksum =
+            crc32fast::hash(&read_range(&file, metric_file.tail_start(offset)..offset).ok()?);
         Some((
             metric_file.path,
             ReadPosition { offset, tail_checksum, baseline_modified_at_ns: modified_at_ns },
@@ -92,11 +111,17 @@ impl MetricFileFollower<'_> {
                 FollowedFile { position: *position, other_writer, ..FollowedFile::default() },
             )
         };
+        let host = nix::unistd::gethostname().unwrap_or_default();
         MetricFileFollower {
             config,
             followed_files: config.baseline_positions.iter().map(follow_from_baseline).collect(),
             fields_with_values: BTreeSet::new(),
             last_events: BTreeMap::new(),
+            event_namer: EventNamer::new(
+                &host.to_string_lossy(),
+                config.parameter_values.as_deref().unwrap_or_default(),
+                config.search_metric.as_deref(),
+            ),
         }
     }
 
@@ -108,43 +133,35 @@ impl MetricFileFollower<'_> {
     ) -> io::Result<()> {
         let mut problems = Vec::new();
         for metric_file in list_metric_files(self.config, &mut problems) {
-            let MetricFile { path, metric_name_prefix } = &metric_file;
-            let is_event_file = metric_name_prefix.is_some();
+            let MetricFile { path, subdirectory } = &metric_file;
+            let is_event_file = subdirectory.is_some();
             let field = if is_event_file { "tensorboard" } else { "file" };
             let mut send = |mut report: Report| {
-                for (name, _) in &mut report.values {
-                    name.insert_str(0, metric_name_prefix.as_deref().unwrap_or_default());
-                    self.fields_with_values.insert(field);
-                }
+                self.fields_with_values.extend(report.values.first().map(|_| field));
                 for problem in &mut report.problems {
                     *problem = format!("{path}: {problem}");
                 }
-                if is_event_file
-                    && record_step_and_detect_overlap(&mut self.last_events, path, &report)
-                {
-                    report.problems.push(OVERLAPPING_STEPS_WARNING.into());
+                if let Some(subdirectory) = subdirectory {
+                    self.event_namer.name_values(subdirectory, &mut report);
+                    if record_step_and_detect_overlap(&mut self.last_events, path, &report) {
+                        report.problems.push(OVERLAPPING_STEPS_WARNING.into());
+                    }
                 }
                 sink(report)
             };
             let followed_file =
                 self.followed_files.entry(path.clone()).or_insert_with(|| FollowedFile {
-                    other_writer: metric_name_prefix
-                        .as_ref()
-                        .and_then(|_| describe_other_writer(path)),
+                    other_writer: subdirectory.as_ref().and_then(|_| describe_other_writer(path)),
                     ..FollowedFile::default()
                 });
-            let read_result = open_metric_file(self.config, &metric_file)
-                .and_then(|file| followed_file.read_new_data(&file, &metric_file, &mut send));
+            let read_result = open_metric_file(self.config, &metric_file).and_then(|file| {
+                followed_file.read_new_data(&file, &metric_file, is_last_read, &mut send)
+            });
             match read_result {
                 Err(error) if error.kind() != io::ErrorKind::NotFound => {
                     problems.push(format!("cannot read {path}: {error}"))
                 }
                 Ok(()) | Err(_) => {}
-            }
-            if is_last_read {
-                // The file's last line may lack a newline.
-                let last_lines = followed_file.line_splitter.push(b"\n");
-                last_lines.iter().try_for_each(|line| send(Report::parse(line)))?;
             }
         }
         let sources = &self.config.sources;
@@ -169,6 +186,7 @@ impl FollowedFile {
         &mut self,
         file: &File,
         metric_file: &MetricFile,
+        is_last_read: bool,
         sink: &mut ReportSink<'_>,
     ) -> io::Result<()> {
         let metadata = file.metadata()?;
@@ -185,32 +203,59 @@ impl FollowedFile {
             && previous_position
                 .baseline_modified_at_ns
                 .is_some_and(|baseline_ns| baseline_ns != modification_time_ns(&metadata));
-        if is_rewritten_with_same_length
-            || tail_checksum(file, previous_position.offset).ok()
-                != Some(previous_position.tail_checksum)
-        {
-            *self = FollowedFile::default();
+        if is_rewritten_with_same_length {
+            self.rewind();
         }
-        while self.position.offset < metadata.len() {
-            let unread_bytes = metadata.len() - self.position.offset;
-            let mut bytes = vec![0; unread_bytes.min(READ_CHUNK_BYTES as u64) as usize];
-            file.read_exact_at(&mut bytes, self.position.offset)?;
-            let offset = self.position.offset + bytes.len() as u64;
-            self.position = ReadPosition {
-                offset,
-                tail_checksum: tail_checksum(file, offset)?,
-                baseline_modified_at_ns: None,
+        if self.position.baseline_modified_at_ns.is_some() && metadata.len() > self.position.offset
+        {
+            self.text_reader.rewind();
+            self.text_reader.read_header(&read_range(file, 0..REPORT_BYTES_MAX as u64)?);
+        }
+        let is_event_file = metric_file.subdirectory.is_some();
+        let chunk_len = if is_event_file { READ_CHUNK_BYTES } else { FILE_RECORD_BYTES_MAX } as u64;
+        let mut was_rewound = false;
+        loop {
+            // One read returns the tail and the new bytes, so that both are of the same version.
+            let offset = self.position.offset;
+            let start = metric_file.tail_start(offset);
+            let end = metadata.len().min(offset + chunk_len);
+            let bytes = read_range(file, start..end)?;
+            let tail_and_rest = bytes.split_at_checked((offset - start) as usize);
+            let Some((_, new_bytes)) = tail_and_rest
+                .filter(|(tail, _)| crc32fast::hash(tail) == self.position.tail_checksum)
+            else {
+                self.rewind();
+                // Leave a file that changes again for the next scan.
+                if std::mem::replace(&mut was_rewound, true) {
+                    return Ok(());
+                }
+                continue;
             };
-            match metric_file.metric_name_prefix {
-                Some(_) => self.event_reader.push(&bytes).into_iter().try_for_each(&mut *sink)?,
-                None => self
-                    .line_splitter
-                    .push(&bytes)
-                    .iter()
-                    .try_for_each(|line| sink(Report::parse(line)))?,
+            let is_at_end = end == metadata.len();
+            let read_len = if is_event_file {
+                self.event_reader.push(new_bytes).into_iter().try_for_each(&mut *sink)?;
+                new_bytes.len()
+            } else {
+                self.text_reader.read(new_bytes, is_last_read && is_at_end, &mut *sink)?
+            };
+            if read_len > 0 {
+                let offset = offset + read_len as u64;
+                let tail =
+                    (metric_file.tail_start(offset) - start) as usize..(offset - start) as usize;
+                let tail_checksum = crc32fast::hash(&bytes[tail]);
+                self.position =
+                    ReadPosition { offset, tail_checksum, baseline_modified_at_ns: None };
+            }
+            if read_len == 0 || is_at_end {
+                return Ok(());
             }
         }
-        Ok(())
+    }
+
+    fn rewind(&mut self) {
+        self.position = ReadPosition::default();
+        self.text_reader.rewind();
+        self.event_reader = EventReader::default();
     }
 }
 
@@ -236,12 +281,12 @@ fn record_step_and_detect_overlap(
 /// Lists the metric files, sorted by path. That sorts the event files of a directory by age, since
 /// their names have the creation time right after a common prefix.
 fn list_metric_files(config: &MetricReaderConfig, problems: &mut Vec<String>) -> Vec<MetricFile> {
-    let json_lines_file = config
+    let text_file = config
         .sources
         .jsonl_file
         .iter()
-        .map(|path| MetricFile { path: path.clone(), metric_name_prefix: None });
-    let mut metric_files: Vec<MetricFile> = json_lines_file.collect();
+        .map(|path| MetricFile { path: path.clone(), subdirectory: None });
+    let mut metric_files: Vec<MetricFile> = text_file.collect();
     let Some(tensorboard_dir) = &config.sources.tensorboard_dir else { return metric_files };
     let mut pending_subdirectories = VecDeque::from([String::new()]);
     let mut remaining_entry_count = METRIC_DIRECTORY_ENTRIES_MAX;
@@ -258,7 +303,7 @@ fn list_metric_files(config: &MetricReaderConfig, problems: &mut Vec<String>) ->
             } else if name.contains("tfevents") {
                 metric_files.push(MetricFile {
                     path: format!("{tensorboard_dir}{subdirectory}/{name}"),
-                    metric_name_prefix: Some(metric_name_prefix(&subdirectory)),
+                    subdirectory: Some(subdirectory.clone()),
                 });
             }
         }
@@ -285,9 +330,13 @@ fn modification_time_ns(metadata: &fs::Metadata) -> i64 {
     metadata.mtime().wrapping_mul(1_000_000_000).wrapping_add(metadata.mtime_nsec())
 }
 
-/// Computes the CRC-32 of up to `CHECKSUMMED_TAIL_BYTES` bytes before `offset`.
-fn tail_checksum(file: &File, offset: u64) -> io::Result<u32> {
-    let mut tail = vec![0; offset.min(CHECKSUMMED_TAIL_BYTES) as usize];
-    file.read_exact_at(&mut tail, offset.saturating_sub(CHECKSUMMED_TAIL_BYTES))?;
-    Ok(crc32fast::hash(&tail))
+/// Returns fewer bytes if the file ends within the range.
+fn read_range(mut file: &File, range: Range<u64>) -> io::Result<Vec<u8>> {
+    let len = range.end.saturating_sub(range.start);
+    let mut bytes = Vec::with_capacity(len as usize);
+    if len > 0 {
+        file.seek(SeekFrom::Start(range.start))?;
+        file.take(len).read_to_end(&mut bytes)?;
+    }
+    Ok(bytes)
 }

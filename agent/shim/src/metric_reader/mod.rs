@@ -71,6 +71,12 @@ pub(crate) struct MetricReaderConfig {
     /// Where each file ended before the ranks started.
     #[n(8)]
     pub(crate) baseline_positions: BTreeMap<String, ReadPosition>,
+    /// The values of the task's parameters; `None` if it has none.
+    #[n(9)]
+    pub(crate) parameter_values: Option<Vec<String>>,
+    /// The metric by which a search ranks this task.
+    #[n(10)]
+    pub(crate) search_metric: Option<String>,
 }
 
 /// Runs the helper in the mode `baseline`.

@@ -38,6 +38,10 @@ impl Shim {
         let trial = &mut self.trial;
         trial.total_steps = total_steps.or(trial.total_steps);
         let Some(point) = self.metrics.last_point(&spec.objective.metric, spec.rank) else {
+            // Any earlier values belong to a series that was renamed.
+            if std::mem::take(&mut trial.report).last_observation.is_some() {
+                self.report_progress(Progress::Trial(TrialReport::default()));
+            }
             return;
         };
         let observation = MetricObservation { step: point.step, score: Score::new(point.value) };

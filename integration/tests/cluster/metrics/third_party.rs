@@ -47,6 +47,21 @@ trainer = t.Trainer(model, args, train_dataset=data, eval_dataset=data)
 trainer.train()
 json.dump(trainer.state.log_history, open('history.json', 'w'))";
 
+/// Validates for the first time after the file has been read, so that its header is rewritten.
+const LIGHTNING_CSV_SCRIPT: &str = "import time
+from lightning.pytorch.loggers import CSVLogger
+logger = CSVLogger('.', name='', version='logs')
+for step, name in enumerate(['loss', 'loss', 'acc']):
+    logger.log_metrics({name: step / 2}, step)
+    logger.save()
+    time.sleep(1)";
+
+const KERAS_CSV_SCRIPT: &str = "import keras
+logger = keras.callbacks.CSVLogger('logs/metrics.csv')
+logger.on_train_begin()
+logger.on_epoch_end(0, {'loss': 0.5})
+logger.on_epoch_end(1, {'loss': 0.25, 'val_loss': 1})";
+
 /// Runs a program as a job, in one of the Python environments of `scripts/test`. Returns the job's
 /// id.
 fn run_python_job(
@@ -105,6 +120,22 @@ fn metrics_from_event_files_match_tensorboard() {
         // are the 64-bit series `double`.
         let exported_points = read_scalars_with_tensorboard(&cluster, &format!("export/{job}-a"));
         assert_eq!(exported_points.as_array().unwrap()[50..], yard_points[50..]);
+    }
+}
+
+#[test]
+#[ignore = "slow: needs Lightning and Keras"]
+fn the_csv_loggers_of_lightning_and_keras_are_read() {
+    let cluster = Cluster::start(1);
+    let keras_points = "epoch@0=0.0 epoch@1=1.0 loss@0=0.5 loss@1=0.25 val_loss@1=1.0";
+    for (environment, program, expected) in [
+        ("training", LIGHTNING_CSV_SCRIPT, "acc@2=1.0 loss@0=0.0 loss@1=0.5"),
+        ("frameworks/today", KERAS_CSV_SCRIPT, keras_points),
+    ] {
+        let fields = "metrics: {file: logs/metrics.csv}";
+        let job = run_python_job(&cluster, environment, fields, json!({}), program);
+        assert_eq!(super::metric_points(&cluster, &[&job]), expected);
+        assert_eq!(cluster.json(&["show", &job])["warnings"], json!([]));
     }
 }
 
