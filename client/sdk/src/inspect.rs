@@ -5,10 +5,12 @@ use crate::error::{Error, ErrorKind};
 use crate::metrics;
 use crate::pages::{Rows, all_pages};
 use crate::select::{SelectedJob, resolve_one};
+use futures_util::{StreamExt, TryStreamExt, stream};
 use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 use yard_common::spec::JobSpec;
+use yard_common::spec::arguments::Arguments;
 use yard_common::spec::storage::Output;
 use yard_present::json::JobDetails;
 use yard_present::output::Item;
@@ -17,6 +19,8 @@ use yard_proto::v1;
 
 /// How long [`read_job`] waits for nodes that are still collecting the files of a finished job.
 const COLLECTION_TIMEOUT: Duration = Duration::from_secs(1);
+/// How many jobs [`runs_with_parameters`] reads concurrently.
+const CONCURRENT_JOBS_MAX: usize = 16;
 
 /// The details of a job as a printable [`Item`], for `yard show`.
 ///
@@ -307,21 +311,50 @@ pub async fn read_comparison_side_without_metrics(
     Ok(side)
 }
 
-/// The first `count_max` tasks of a job with their parameters, each as a [`Run`]: one row of an
-/// experiment's results. A job that is not an array is a single run.
+/// The first `count_max` runs of `jobs`. A [`Run`] is a task, or a job that is not an array. Its
+/// parameters include the arguments in which the commands of the jobs differ.
 ///
 /// # Errors
-/// If the job is unknown, or no coordinator answers.
+/// If a job is unknown, or no coordinator answers.
 pub async fn runs_with_parameters<'a>(
+    cluster: &Cluster,
+    jobs: &'a [v1::Job],
+    count_max: usize,
+) -> Result<Vec<Run<'a>>, Error> {
+    let mut remaining_count = count_max;
+    let mut reads = Vec::new();
+    for job in jobs {
+        if remaining_count == 0 {
+            cluster.emit_note(format!("job {} and older ones are not ranked", job.id));
+            break;
+        }
+        reads.push(runs_of_job(cluster, job, remaining_count));
+        remaining_count = remaining_count.saturating_sub(job.task_count as usize);
+    }
+    let (runs_by_job, arguments): (Vec<_>, Vec<_>) =
+        stream::iter(reads).buffered(CONCURRENT_JOBS_MAX).try_collect().await?;
+    let mut all_runs = Vec::new();
+    for (runs, differences) in runs_by_job.into_iter().zip(Arguments::differences(&arguments)) {
+        all_runs.extend(runs.into_iter().map(|run| Run {
+            parameters: differences.clone().into_iter().chain(run.parameters).collect(),
+            ..run
+        }));
+    }
+    Ok(all_runs)
+}
+
+/// The first `count_max` runs of a job, and the arguments of its command.
+async fn runs_of_job<'a>(
     cluster: &Cluster,
     job: &'a v1::Job,
     count_max: usize,
-) -> Result<Vec<Run<'a>>, Error> {
-    if !job.is_array {
-        return Ok(vec![Run { job, task: None, parameters: BTreeMap::new() }]);
-    }
+) -> Result<(Vec<Run<'a>>, Option<Arguments>), Error> {
     let job_response = cluster.client.job(v1::GetJobRequest { job_id: job.id }).await?;
     let spec = JobSpec::from_json(&job_response.spec).ok();
+    let arguments = spec.as_ref().and_then(Arguments::of);
+    if !job.is_array {
+        return Ok((vec![Run { job, task: None, parameters: BTreeMap::new() }], arguments));
+    }
     let mut runs = Vec::new();
     if spec.is_none() {
         cluster.emit_note(format!(
@@ -342,7 +375,7 @@ pub async fn runs_with_parameters<'a>(
     if omitted_count > 0 {
         cluster.emit_note(format!("{omitted_count} further tasks of job {} are not shown", job.id));
     }
-    Ok(runs)
+    Ok((runs, arguments))
 }
 
 /// Lists a job's task ranges until they cover at least `count_min` tasks, or all of its tasks.

@@ -20,6 +20,11 @@ use super::tree::{Node, Style, Value};
 use super::typography::is_typographic_quote;
 use super::walk::{MapView, Walk};
 
+/// The words of a shell script, without their quotes. `None` stands for an operator, such as `;`.
+pub(super) fn shell_words_and_operators(script: &str) -> impl Iterator<Item = Option<String>> {
+    shell::scan(script).tokens.into_iter().map(|token| (!token.is_operator).then_some(token.text))
+}
+
 /// Warns about likely mistakes in `env`, `command`, `prepare`, `args` and `shell`.
 pub(super) fn lint_job(job: &JobFields, map: &MapView<'_>, walk: &mut Walk) {
     // A client has checked the text that the user wrote, and has added inherited variables since.

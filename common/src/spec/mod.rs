@@ -18,6 +18,7 @@
 //!   likely mistakes.
 //! - `checks` names the checks that refuse a job which could succeed with a wrong result.
 //! - [`parameter`] has the typed values of the parameters of sweeps and searches.
+//! - [`arguments`] compares the commands of jobs.
 //! - [`producer`] parses inputs that name the output of another job.
 //! - A field is declared in one place, with its name, type and default (`declare`). Reading,
 //!   writing and the check for unknown keys are all derived from that. So are the commented job
@@ -45,6 +46,7 @@ mod table;
 mod typography;
 mod walk;
 
+pub mod arguments;
 pub mod array;
 pub mod batch;
 #[doc(hidden)]

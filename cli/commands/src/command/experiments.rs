@@ -106,11 +106,8 @@ async fn show(
         .iter()
         .map(|task_metrics| ((task_metrics.job_id, task_metrics.task), task_metrics))
         .collect();
-    let mut runs = Vec::new();
-    for job in &jobs {
-        let no_limit = usize::MAX;
-        runs.extend(yard_sdk::inspect::runs_with_parameters(session, job, no_limit).await?);
-    }
+    let no_limit = usize::MAX;
+    let runs = yard_sdk::inspect::runs_with_parameters(session, &jobs, no_limit).await?;
     let task_key = |run: &Run<'_>| (run.job.id, run.task.map_or(0, |(task_index, _)| task_index));
     let row_metrics: Vec<_> =
         runs.iter().map(|run| metrics_by_task.get(&task_key(run)).copied()).collect();

@@ -167,7 +167,7 @@ pub struct Run<'a> {
     pub job: &'a v1::Job,
     /// For a task of an array: its index, and its state as a `v1::TaskState` number.
     pub task: Option<(u32, i32)>,
-    /// The task's sweep parameters.
+    /// The task's parameters, and the arguments in which its job differs from the others.
     pub parameters: BTreeMap<String, String>,
 }
 

@@ -340,3 +340,15 @@ fn a_damaged_database_is_reported_and_stops_no_job() {
     cluster.start_stopped_daemons();
     await_true("the node has resent its metrics", || metric_points(&cluster, &[&job]) == "a@0=1.0");
 }
+
+#[test]
+fn an_experiment_shows_the_arguments_in_which_its_runs_differ() {
+    let cluster = Cluster::start(1);
+    for command in ["t.py --lr 0.1 --epochs 3 --amp", "t.py --epochs=3 --lr=0.2"] {
+        yard_from_line(&cluster, &format!("submit --hold --set experiment=e -- echo {command}"))
+            .run_ok();
+    }
+    let runs = json_items(&cluster, &["experiment", "show", "e"]);
+    let parameters = Vec::from_iter(runs.iter().map(|run| &run["parameters"]));
+    assert_eq!(json!(parameters), json!([{"lr": "0.1", "amp": "true"}, {"lr": "0.2"}]));
+}

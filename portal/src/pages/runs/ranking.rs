@@ -91,20 +91,9 @@ impl Ranking {
         jobs: &[v1::Job],
         query: &RunQuery,
     ) -> Result<Ranking> {
-        let mut remaining_count = RUNS_MAX;
-        let mut reads = Vec::new();
-        for job in jobs {
-            if remaining_count == 0 {
-                viewer.add_warnings([format!("job {} and older ones are not ranked", job.id)]);
-                break;
-            }
-            reads.push(runs_with_parameters(viewer, job, remaining_count));
-            remaining_count = remaining_count.saturating_sub(job.task_count as usize);
-        }
-        let runs_by_job: Vec<_> =
-            stream::iter(reads).buffered(CONCURRENT_JOBS_MAX).try_collect().await?;
+        let all_runs = runs_with_parameters(viewer, jobs, RUNS_MAX).await?;
         let mut runs = Vec::new();
-        for view::history::Run { job, task, parameters } in runs_by_job.into_iter().flatten() {
+        for view::history::Run { job, task, parameters } in all_runs {
             let state =
                 task.map_or(text::job_state(job.state), |(_, state)| text::task_state(state));
             let task = task.map(|(index, _)| index);
