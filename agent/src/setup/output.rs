@@ -103,7 +103,9 @@ impl SetupLog {
     /// The last non-empty line, without control characters; empty if there is none.
     pub(super) fn last_line(&self) -> String {
         let text = String::from_utf8_lossy(&self.tail);
-        let line = text.lines().map(str::trim).rfind(|line| !line.is_empty()).unwrap_or_default();
+        // A progress bar separates its states with carriage returns.
+        let mut lines = text.split(['\n', '\r']).map(str::trim);
+        let line = lines.rfind(|line| !line.is_empty()).unwrap_or_default();
         line.chars().filter(|character| !character.is_control()).take(LINE_CHARS_MAX).collect()
     }
 }
@@ -175,10 +177,10 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let paths = Paths::new(directory.path());
         assert_eq!(read(&paths, 0).unwrap_err().kind(), io::ErrorKind::NotFound);
-        assert_eq!(record_run(&paths, 1, b"one\n\n").await, "one");
+        assert_eq!(record_run(&paths, 1, b"0%\rone\n\n").await, "one");
         assert_eq!(record_run(&paths, 2, b"").await, "");
         assert_eq!(read(&paths, 0).unwrap(), b"");
-        assert_eq!(read(&paths, 1).unwrap(), b"one\n\n");
+        assert_eq!(read(&paths, 1).unwrap(), b"0%\rone\n\n");
         let mut long_text: Vec<u8> =
             (0..300_000u32).flat_map(|line| format!("{line}\n").into_bytes()).collect();
         long_text.extend(b"the \x1bend");

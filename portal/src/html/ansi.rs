@@ -3,11 +3,11 @@
 //! The content security policy forbids `style` attributes. So a color is rounded to 16 levels per
 //! channel, and `logs.css` has a class for each level of each channel.
 
-use crate::logs::terminal::{Style, StyledLine};
 use aho_corasick::AhoCorasick;
 use anstyle::{Effects, RgbColor};
 use maud::{Markup, html};
 use std::ops::Range;
+use yard_present::view::terminal::{Style, StyledLine};
 
 /// The red, green and blue of a color, each from 0 to [`LEVEL_MAX`].
 type Levels = [u8; 3];
@@ -123,7 +123,8 @@ fn contrast(first: Levels, second: Levels) -> f32 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::logs::{scan, terminal};
+    use crate::logs::scan;
+    use yard_present::view::terminal;
 
     fn render(log: &str, search_text: &str) -> String {
         let matcher = scan::matcher(search_text).unwrap();

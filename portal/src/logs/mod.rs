@@ -1,14 +1,12 @@
 //! Reads logs in limited memory and time, whatever their size. A *log* is the stdout and stderr of
 //! one rank in one attempt. A *window* is the part of a log that one page shows.
 //!
-//! - `terminal`: turns bytes into the lines that a terminal would show
-//! - `window`: collects the lines of a window; `scan`: finds a text
+//! - `window`: collects the lines that a terminal would show for a window; `scan`: finds a text
 //! - `read`: fetches a log for `window` and `scan`; `download`: the bytes as they were written
 
 mod download;
 pub(crate) mod read;
 pub(crate) mod scan;
-pub(crate) mod terminal;
 pub(crate) mod window;
 
 pub(crate) use download::download;
@@ -109,11 +107,6 @@ fn segment_len(bytes: &[u8]) -> Option<usize> {
 
 fn is_line_break(byte: &u8) -> bool {
     matches!(byte, b'\n' | b'\r')
-}
-
-/// Whether a byte of UTF-8 is inside a character, after its first byte.
-fn is_continuation_byte(byte: &u8) -> bool {
-    matches!(byte, 0x80..=0xbf)
 }
 
 #[cfg(test)]

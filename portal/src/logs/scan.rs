@@ -4,11 +4,7 @@
 //! separately. That is many times faster than emulating a terminal, and also finds text that was
 //! overwritten.
 
-use super::terminal::{self, StyledLine};
-use super::{
-    Position, SEGMENT_BYTES_MAX, Source, gap_message, is_continuation_byte, is_line_break,
-    segment_len,
-};
+use super::{Position, SEGMENT_BYTES_MAX, Source, gap_message, is_line_break, segment_len};
 use crate::error::{Result, WebError};
 use aho_corasick::AhoCorasick;
 use std::collections::BTreeMap;
@@ -16,6 +12,7 @@ use std::ops::ControlFlow;
 use yard_client::LogItem;
 use yard_present::text;
 use yard_present::view::escapes::EscapeFilter;
+use yard_present::view::terminal::{self, StyledLine, is_continuation_byte};
 
 pub(crate) const SEARCH_TEXT_BYTES_MAX: usize = 256;
 /// An overlong line is searched in parts. They overlap by this much, so that a match at the

@@ -11,6 +11,7 @@ use super::{
 };
 use crate::text;
 use crate::view;
+use crate::view::terminal::quoted_lines;
 use schemars::JsonSchema;
 use serde::Serialize;
 use yard_proto::v1;
@@ -157,7 +158,10 @@ impl From<&v1::FailureReport> for FailureReport {
             rank: failure.rank,
             node: failure.node.clone(),
             ended: failure.ended.as_ref().map(Stamp::from),
-            stderr_tail: String::from_utf8_lossy(&failure.stderr_tail).into_owned(),
+            stderr_tail: quoted_lines(&failure.stderr_tail)
+                .into_iter()
+                .map(|line| line + "\n")
+                .collect(),
             memory_peak_bytes: failure.memory_peak_bytes,
             memory_limit_bytes: failure.memory_limit_bytes,
             retry_cluster_ms: failure.retry_cluster_ms,

@@ -460,7 +460,7 @@ mod tests {
             "  what happened\u{fffd}\n",
             "  memory at its peak: 1GiB of 2GiB\n",
             "    | line 11\n",
-            "    | \u{fffd}[31mred\n",
+            "    | red\n",
             "  next: nothing; the task is not retried\n",
             "  try: yard logs 812 --stderr --attempt 2\n",
         ] {

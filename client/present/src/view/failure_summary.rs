@@ -2,13 +2,14 @@
 
 use super::diagnosis;
 use super::report::Block;
+use super::terminal::quoted_lines;
 use crate::text::{self, Reader};
 use yard_proto::v1;
 
 /// The maximum number of lines of stderr that a failure report shows.
 const TAIL_LINES_MAX: usize = 20;
 
-/// A failure report for people. Only `log_lines` may have control characters.
+/// A failure report for people, without control characters.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FailureSummary {
     /// Such as "attempt 2 ended: Exited(3), first at rank 5 on n1, 1m ago".
@@ -20,7 +21,7 @@ pub struct FailureSummary {
     pub facts: Vec<String>,
     /// The log that `log_lines` come from, such as "its standard error".
     pub log_name: &'static str,
-    /// The last lines of that log, as the job wrote them.
+    /// The last lines of that log, as a terminal would show them.
     pub log_lines: Vec<String>,
     /// What happens to the task next.
     pub next_step: Option<String>,
@@ -31,8 +32,7 @@ pub struct FailureSummary {
 impl FailureSummary {
     /// Summarizes `failure`. `task_label` is the task as commands name it: `8`, or `8[6]`.
     pub fn new(failure: &v1::FailureReport, now: v1::Stamp, task_label: &str) -> FailureSummary {
-        let stderr_tail = String::from_utf8_lossy(&failure.stderr_tail);
-        let lines: Vec<&str> = stderr_tail.lines().collect();
+        let lines = quoted_lines(&failure.stderr_tail);
         let last_lines = &lines[lines.len().saturating_sub(TAIL_LINES_MAX)..];
         let facts = failure.facts.iter().map(|fact| text::sanitize(fact));
         FailureSummary {
@@ -41,7 +41,7 @@ impl FailureSummary {
             responsible_party_for_anyone: diagnosis::responsible_party(Reader::Anyone, failure),
             facts: facts.chain(describe_peak_memory(failure)).collect(),
             log_name: log_name(failure),
-            log_lines: last_lines.iter().map(ToString::to_string).collect(),
+            log_lines: last_lines.to_vec(),
             next_step: next_step(failure, now),
             hint: hint(failure, task_label),
         }
@@ -62,7 +62,7 @@ impl FailureSummary {
         if !self.log_lines.is_empty() {
             blocks.push(Block::Detail(format!("the last lines of {}:", self.log_name)));
         }
-        blocks.extend(self.log_lines.iter().map(|line| Block::Log(text::sanitize(line))));
+        blocks.extend(self.log_lines.into_iter().map(Block::Log));
         blocks.extend(self.next_step.map(|step| Block::Detail(format!("next: {step}"))));
         blocks.extend(self.hint.map(|hint| Block::Detail(format!("try: {hint}"))));
         blocks
@@ -145,6 +145,22 @@ fn next_step(failure: &v1::FailureReport, now: v1::Stamp) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn progress_bars_are_quoted_in_their_last_state() {
+        let nested_bars: String =
+            (1..=30).map(|step| format!("\repoch 1\n\rstep {step}\x1b[A")).collect();
+        for (log, expected) in [
+            ("\r1/3\r2/3\r3/3\n\x1b[31mError\x1b[0m\n", &["3/3", "Error"][..]),
+            ("1/3\x08\x08\x082/3\r\nError", &["2/3", "Error"]),
+            (&format!("{nested_bars}\n\nError\n"), &["epoch 1", "step 30", "Error"]),
+        ] {
+            let stderr_tail = log.to_string().into();
+            let failure = v1::FailureReport { stderr_tail, ..Default::default() };
+            let summary = FailureSummary::new(&failure, v1::Stamp::default(), "8");
+            assert_eq!(summary.log_lines, expected);
+        }
+    }
 
     #[test]
     fn the_fault_can_be_stated_without_addressing_the_reader() {

@@ -80,6 +80,7 @@ pub mod steps;
 pub mod straggler;
 pub mod submission;
 pub mod teardown;
+pub mod terminal;
 pub mod timeline;
 pub mod top;
 #[doc(hidden)]

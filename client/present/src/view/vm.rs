@@ -228,12 +228,8 @@ pub fn details(response: v1::GetMachineResponse) -> Item {
         text += &format!("error at {time}{other_machine_suffix}: {cause}\n");
         if !error.boot_log.is_empty() {
             text += "  boot log:\n";
-            text.extend(
-                error
-                    .boot_log
-                    .lines()
-                    .map(|line| format!("  | {}\n", escape_control_characters(line))),
-            );
+            let lines = super::terminal::quoted_lines(error.boot_log.as_bytes());
+            text.extend(lines.iter().map(|line| format!("  | {line}\n")));
         } else if error.has_boot_log {
             text += "  only operators can read the boot log\n";
         }
@@ -249,14 +245,6 @@ pub fn details(response: v1::GetMachineResponse) -> Item {
         text.push('\n');
     }
     Item::new("Machine", machine.name, value, text)
-}
-
-/// A line of console output with its control characters as escapes, such as `\x1b`.
-fn escape_control_characters(line: &str) -> String {
-    let escape = |c: char| {
-        if c.is_control() && c != '\t' { format!("\\x{:02x}", u32::from(c)) } else { c.to_string() }
-    };
-    line.trim_end_matches('\r').chars().map(escape).collect()
 }
 
 /// The lines of `yard machine show` that list the machine's fields.
@@ -342,7 +330,7 @@ mod tests {
     #[test]
     fn a_boot_log_cannot_control_the_terminal() {
         let item = details(failed_machine_response("\x1b[2Jpanic\r\nfake\rline\u{9b}\n"));
-        let log = "  boot log:\n  | \\x1b[2Jpanic\n  | fake\\x0dline\\x9b\n";
+        let log = "  boot log:\n  | panic\n  | line\n";
         assert!(item.text.ends_with(log), "{}", item.text);
         assert!(item.text.contains("reason   the agent did not join"), "{}", item.text);
         assert!(!item.text.contains("1970-01-01T00:00:00Z\n"), "{}", item.text);

@@ -6,11 +6,11 @@
 #[cfg(test)]
 mod tests;
 
-use super::terminal::{StyledLine, Terminal};
 use super::{Position, SEGMENT_BYTES_MAX, Source, gap_message, segment_len};
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::ControlFlow;
 use yard_client::LogItem;
+use yard_present::view::terminal::{StyledLine, Terminal};
 use yard_proto::v1;
 
 const LINES_MAX: usize = 500;

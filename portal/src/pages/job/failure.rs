@@ -7,7 +7,6 @@ use crate::pages::job_buttons::clone_url;
 use crate::pages::job_frame::job_url;
 use maud::{Markup, html};
 use yard_present::text;
-use yard_present::view::escapes::EscapeFilter;
 use yard_present::view::failure_summary::FailureSummary;
 use yard_proto::v1::{self, ExitKind, TaskState};
 
@@ -19,8 +18,8 @@ pub(super) fn render(explained: &Explained<'_>, report: &v1::FailureReport) -> M
     let Explained { frame, explanation, now, prose, permissions } = explained;
     let job_id = frame.job.id;
     let summary = FailureSummary::new(report, *now, &text::job_selector(job_id, explained.task()));
-    let lines: Vec<String> = summary.log_lines.iter().map(|line| visible_text(line)).collect();
-    let logs_url = log_line_url(&job_url(job_id, "/logs", explained.task()), report, &lines);
+    let lines = &summary.log_lines;
+    let logs_url = log_line_url(&job_url(job_id, "/logs", explained.task()), report, lines);
     let has_failed = explanation.state() == TaskState::Failed;
     let sentence = |text: Option<&str>| text.map(|text| prose.sentence(text)).unwrap_or_default();
     let content = html! {
@@ -96,13 +95,6 @@ pub(super) fn describe_cause(cause: &v1::ExitCause) -> String {
     description.into()
 }
 
-/// A log line without escape sequences, and without the text that a progress bar has overwritten.
-fn visible_text(line: &str) -> String {
-    let filtered = EscapeFilter::default().filter(line.as_bytes());
-    let text = String::from_utf8_lossy(&filtered);
-    text.rsplit('\r').find(|part| !part.is_empty()).unwrap_or_default().into()
-}
-
 /// The URL that opens the log of the failed attempt and rank at the last of the quoted `lines`.
 fn log_line_url(logs_url: &str, report: &v1::FailureReport, lines: &[String]) -> String {
     let last_line = lines.iter().map(|line| line.trim()).rfind(|line| !line.is_empty());
@@ -126,7 +118,7 @@ mod tests {
 
     #[test]
     fn the_link_opens_the_failed_rank_at_its_last_visible_line() {
-        let lines = ["Traceback", "10%\r\x1b[31mOSError: a&b\x1b[0m\r", ""].map(visible_text);
+        let lines = ["Traceback", "OSError: a&b", ""].map(String::from);
         let report = v1::FailureReport { attempt: 2, rank: Some(1), ..Default::default() };
         assert_eq!(
             log_line_url("jobs/8/logs?task=4", &report, &lines),

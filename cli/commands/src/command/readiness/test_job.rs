@@ -211,8 +211,8 @@ fn explain(check: Check, job: &v1::Job, explanation: v1::Explanation) -> Outcome
     if matches!(cause.fault(), v1::Fault::Reclaim | v1::Fault::Request) {
         return Outcome::untested(check, problem, "run `yard doctor --deep` again");
     }
-    let logs = String::from_utf8_lossy(&failure.stderr_tail);
-    let lines: Vec<&str> = logs.lines().filter(|line| !line.trim().is_empty()).collect();
+    let mut lines = yard_present::view::terminal::quoted_lines(&failure.stderr_tail);
+    lines.retain(|line| !line.trim().is_empty());
     let details = match &lines[lines.len().saturating_sub(ERROR_LINES_MAX)..] {
         [] => failure.facts.join("; "),
         last_lines => last_lines.join("; "),

@@ -10,16 +10,20 @@ const BASIC_COLORS: [u32; 16] = [
     0x88_8899, 0xff_aaaa, 0x88_eebb, 0xff_dd88, 0xaa_ccff, 0xee_bbff, 0x99_eeee, 0xff_ffff,
 ];
 
+/// The appearance of text.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Style {
-    pub(crate) foreground: Option<RgbColor>,
-    pub(crate) background: Option<RgbColor>,
-    pub(crate) effects: Effects,
+pub struct Style {
+    /// The color of the text; `None` for the default.
+    pub foreground: Option<RgbColor>,
+    /// The color behind the text; `None` for the default.
+    pub background: Option<RgbColor>,
+    /// Such as bold or underlined.
+    pub effects: Effects,
 }
 
 impl Style {
-    pub(crate) const PLAIN: Style =
-        Style { foreground: None, background: None, effects: Effects::new() };
+    /// The default colors, without effects.
+    pub const PLAIN: Style = Style { foreground: None, background: None, effects: Effects::new() };
 
     pub(super) fn apply(&mut self, params: &Params) {
         let mut params = params.iter();

@@ -10,20 +10,24 @@ const WIDE_CHAR_FILLER: char = '\0';
 
 /// A line as a terminal shows it.
 #[derive(Debug, Default)]
-pub(crate) struct StyledLine {
+pub struct StyledLine {
     /// The offset in the stream at which the line began.
-    pub(crate) offset: u64,
+    pub offset: u64,
     /// Orders the lines of several streams by their last change.
-    pub(crate) write_order: u64,
-    pub(crate) text: String,
+    pub write_order: u64,
+    /// The visible characters.
+    pub text: String,
     /// The parts of `text` that have a style, in order.
-    pub(crate) spans: Vec<Span>,
+    pub spans: Vec<Span>,
 }
 
+/// A part of a line with one style.
 #[derive(Debug)]
-pub(crate) struct Span {
-    pub(crate) bytes: Range<usize>,
-    pub(crate) style: Style,
+pub struct Span {
+    /// Its position in the text of the line.
+    pub bytes: Range<usize>,
+    /// Its colors and effects.
+    pub style: Style,
 }
 
 pub(super) struct Row {

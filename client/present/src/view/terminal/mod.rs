@@ -10,10 +10,9 @@ mod style;
 #[cfg(test)]
 mod tests;
 
-pub(crate) use row::StyledLine;
-pub(crate) use style::Style;
+pub use row::{Span, StyledLine};
+pub use style::Style;
 
-use super::is_continuation_byte;
 use anstyle_parse::{Params, Parser, Perform};
 use row::char_width;
 use screen::{COLUMNS_MAX, Erase, Screen};
@@ -26,7 +25,8 @@ const SEQUENCE_BYTES_MAX: u64 = 1 << 10;
 const CONTINUATION_BYTES_MAX: usize = 3;
 
 /// Turns the bytes of a stream into lines.
-pub(crate) struct Terminal {
+#[expect(missing_debug_implementations, reason = "a screen has too many cells to print")]
+pub struct Terminal {
     parser: Parser,
     screen: Screen,
     /// Whether the terminal starts in the middle of the stream and has not been fed yet. Its first
@@ -42,7 +42,7 @@ pub(crate) struct Terminal {
 
 impl Terminal {
     /// A terminal for the bytes from `offset` on.
-    pub(crate) fn new(offset: u64) -> Terminal {
+    pub fn new(offset: u64) -> Terminal {
         Terminal {
             parser: Parser::default(),
             screen: Screen::new(offset),
@@ -55,7 +55,7 @@ impl Terminal {
 
     /// Interprets the next bytes. The lines that they change are stamped with `write_order`, which
     /// orders the lines of several streams by their last change. It must be positive.
-    pub(crate) fn feed(&mut self, mut data: &[u8], write_order: u64) {
+    pub fn feed(&mut self, mut data: &[u8], write_order: u64) {
         if std::mem::take(&mut self.may_start_inside_char) {
             let first_bytes = data.iter().take(CONTINUATION_BYTES_MAX);
             let len = first_bytes.take_while(|byte| is_continuation_byte(byte)).count();
@@ -83,7 +83,7 @@ impl Terminal {
 
     /// Handles the end of a stream that can no longer grow. A partial character at that end is
     /// shown as the replacement character.
-    pub(crate) fn close(&mut self) {
+    pub fn close(&mut self) {
         let len = std::mem::take(&mut self.partial_char).len();
         if len > 0 {
             self.advance(char::REPLACEMENT_CHARACTER, len);
@@ -91,28 +91,29 @@ impl Terminal {
     }
 
     /// Moves all rows to the scrollback, so that later bytes cannot change them.
-    pub(crate) fn flush(&mut self) {
+    pub fn flush(&mut self) {
         self.screen.offset = self.offset;
         self.screen.clear();
     }
 
     /// Removes and returns the lines that have left the screen.
-    pub(crate) fn take_scrollback(&mut self) -> Vec<StyledLine> {
+    pub fn take_scrollback(&mut self) -> Vec<StyledLine> {
         std::mem::take(&mut self.screen.scrollback)
     }
 
     /// The number of rows on the screen above its last row.
-    pub(crate) fn row_count_without_last(&self) -> usize {
+    pub fn row_count_without_last(&self) -> usize {
         self.screen.row_count() - 1
     }
 
-    pub(crate) fn cell_count(&self) -> usize {
+    /// The number of character cells that the screen holds in memory.
+    pub fn cell_count(&self) -> usize {
         self.screen.cell_count()
     }
 
     /// The offset from which another terminal can continue. It is never inside a character or an
     /// escape sequence.
-    pub(crate) fn resume_offset(&self) -> u64 {
+    pub fn resume_offset(&self) -> u64 {
         self.sequence_offset.unwrap_or(self.offset)
     }
 
@@ -287,10 +288,21 @@ impl Perform for Controls<'_> {
 }
 
 /// The lines that a terminal shows for `bytes`, which start at `offset` in their stream.
-pub(crate) fn lines_of(bytes: &[u8], offset: u64) -> Vec<StyledLine> {
+pub fn lines_of(bytes: &[u8], offset: u64) -> Vec<StyledLine> {
     let mut terminal = Terminal::new(offset);
     let write_order = 1;
     terminal.feed(bytes, write_order);
     terminal.flush();
     terminal.take_scrollback()
+}
+
+/// The lines in which a message quotes a log: without control characters, and with each progress
+/// bar in its last state.
+pub fn quoted_lines(log: &[u8]) -> Vec<String> {
+    lines_of(log, /* offset */ 0).into_iter().map(|line| line.text).collect()
+}
+
+/// Whether a byte of UTF-8 is inside a character, after its first byte.
+pub fn is_continuation_byte(byte: &u8) -> bool {
+    matches!(byte, 0x80..=0xbf)
 }
