@@ -119,7 +119,10 @@ pub fn reason_cell(job: &v1::Job, now: Option<&v1::Stamp>) -> String {
     if is_pending {
         text::reason(job.reason)
     } else {
-        job.cause.as_ref().map_or(NONE.into(), text::cause_code)
+        // Unless a task has failed for good, the cause of a running job is an earlier attempt's.
+        let has_recovered = matches!(job.state(), v1::JobState::Preparing | v1::JobState::Running)
+            && job.counts.is_none_or(|counts| counts.failed == 0);
+        job.cause.as_ref().filter(|_| !has_recovered).map_or(NONE.into(), text::cause_code)
     }
 }
 
@@ -546,6 +549,16 @@ pub(crate) mod tests {
         );
         let finished_job = v1::Job { state: v1::JobState::Succeeded.into(), ..stalled_job };
         assert_eq!(row(&finished_job, &sample_now()).cells[REASON_COLUMN], "-");
+    }
+
+    #[test]
+    fn a_job_that_runs_again_does_not_show_the_cause_of_an_earlier_attempt() {
+        let kind = v1::ExitKind::NodeLost.into();
+        let job =
+            v1::Job { cause: Some(v1::ExitCause { kind, ..Default::default() }), ..sample_job() };
+        assert_eq!(summary(&job), "Running");
+        let failed_job = v1::Job { state: v1::JobState::Failed.into(), ..job };
+        assert_eq!(summary(&failed_job), "Failed (NodeLost)");
     }
 
     #[test]
