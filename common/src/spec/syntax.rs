@@ -65,6 +65,12 @@ pub(super) fn diagnose(
             return diagnosis(index + 1, column, message, fix);
         }
     }
+    let line = lines.get(error_line.saturating_sub(1)).unwrap_or(&"");
+    if line.chars().skip(error_column.saturating_sub(2)).take(2).eq("${".chars()) {
+        let message = "inside { } or [ ], YAML reads the braces of ${NAME} as a mapping";
+        let fix = "put the whole value in quotes, as in '--flag ${NAME}'";
+        return diagnosis(error_line, error_column, message, fix);
+    }
     let fields = find_field_lines(&lines);
     let suspect_fields = fields
         .iter()
@@ -333,6 +339,9 @@ mod tests {
             ("command:echo x", "1:1", "a space", "write command: echo x"),
             ("command= echo x", "1:1", "a space", "write command: echo x"),
             ("python3 train.py", "1:1", "a space", "write command: python3 train.py"),
+            ("checkpoint: {resume_args: -r ${A} }", "1:31", "braces", "quotes"),
+            ("args: [a, ${A}]", "1:12", "braces", "quotes"),
+            ("env: {\n  A: ${B}\n }", "2:7", "braces", "quotes"),
             ("a: 1\n  b: 2\n", "2:4", "cannot be read", "one column"),
         ] {
             let problems = JobSpec::from_yaml(text).unwrap_err();
