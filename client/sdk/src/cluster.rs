@@ -173,6 +173,13 @@ impl Cluster {
         }
     }
 
+    /// The same connection, which discards its notices.
+    #[must_use]
+    pub fn without_notices(&self) -> Cluster {
+        let options = ConnectOptions { on_notice: Arc::new(|_| {}), ..self.options.clone() };
+        Cluster { options, ..self.clone() }
+    }
+
     /// Sets a callback that receives the progress of each download, up to five times per second.
     #[must_use]
     pub fn on_download_progress(mut self, callback: fn(&DownloadProgress)) -> Cluster {

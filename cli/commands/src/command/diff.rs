@@ -61,7 +61,7 @@ async fn compare_code(
         tempfile::Builder::new().permissions(owner_only).tempdir().map_err(to_failure)?;
     let roots = ["a", "b"].map(|name| directory.path().join(name));
     for (job, root) in sides.iter().filter_map(|side| side.details.job.as_ref()).zip(&roots) {
-        session.job(&job.id.to_string()).await?.download("code", root).await?;
+        session.without_notices().job(&job.id.to_string()).await?.download("code", root).await?;
     }
     let [first_root, second_root] = &roots;
     let first_files = list_files(first_root).map_err(to_failure)?;
