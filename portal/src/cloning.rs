@@ -258,9 +258,10 @@ impl Comparison<'_> {
             format!("only {owner} can use the values of {names}; replace `{HIDDEN}` with your own")
         }));
         if self.has_failed_dependency() {
+            let part = if self.original_job.attempt > 0 { "some tasks of " } else { "" };
             warnings.push(format!(
-                "job {id} never ran, because one of its dependencies ({}) was not satisfied; the \
-                 new job waits for no job unless you set `after`",
+                "{part}job {id} never ran, because one of its dependencies ({}) was not satisfied; \
+                 the new job waits for no job unless you set `after`",
                 format_list(&self.cloned.dropped_dependencies)
             ));
         }

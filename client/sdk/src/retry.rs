@@ -101,7 +101,10 @@ pub async fn retry_with_request_id(
     let job = response.job.clone().unwrap_or_default();
     check_has_finished(&job, job_id, options)?;
     check_no_hidden_values(&response.spec, &job)?;
-    let dependency_ids = resolve_dependencies(cluster, options, &job).await?;
+    let dependency_ids = resolve_dependencies(cluster, options).await?;
+    if dependency_ids.is_empty() {
+        check_no_task_was_blocked(cluster, options, &job, &selected_job.tasks).await?;
+    }
     let search = response.search.as_ref();
     let partly_retried_search = search.filter(|_| options.failed || !selected_job.tasks.is_empty());
     let selects_all_failed = selected_job.tasks.is_empty();
@@ -293,28 +296,48 @@ fn with_explicit_isolation(spec: &str, job: &v1::Job) -> String {
     }
 }
 
-/// The ids of the `--after` jobs. Fails if there are none and the old job never ran because of a
-/// failed dependency.
+/// The ids of the `--after` jobs.
 async fn resolve_dependencies(
     cluster: &Cluster,
     options: &RetryOptions,
-    job: &v1::Job,
 ) -> Result<Vec<u64>, Error> {
-    let job_id = job.id;
-    let mut dependency_ids = Vec::new();
-    for selected_job in resolve(cluster, &options.after).await? {
-        let command_name = "retry --after";
-        dependency_ids.push(selected_job.whole_job_id(command_name)?);
+    let selected_jobs = resolve(cluster, &options.after).await?;
+    selected_jobs.iter().map(|job| job.whole_job_id("retry --after")).collect()
+}
+
+/// Fails if a selected task never ran because of a failed dependency, which its retry would ignore.
+async fn check_no_task_was_blocked(
+    cluster: &Cluster,
+    options: &RetryOptions,
+    job: &v1::Job,
+    selected_tasks: &[TaskRange],
+) -> Result<(), Error> {
+    let is_blocked = |cause: Option<v1::ExitCause>| {
+        cause.is_some_and(|cause| cause.kind() == v1::ExitKind::DependencyFailed)
+    };
+    let mut subject = format!("job {}", job.id);
+    let mut example = job.id.to_string();
+    if job.is_array && !job.archived && job.attempt > 0 {
+        let tasks = failed_tasks(cluster, job, selected_tasks, is_blocked).await?;
+        let Some(first_range) = tasks.first() else { return Ok(()) };
+        let noun = if tasks.len() == 1 && first_range.len == 1 { "task" } else { "tasks" };
+        subject = format!("{noun} {} of {subject}", format_ranges(&tasks));
+        example = text::shell_quote(&text::job_selector(job.id, Some(first_range.first)));
+    } else if !is_blocked(job.cause) {
+        return Ok(());
+    } else if job.attempt > 0 {
+        subject = format!("some tasks of {subject}");
     }
-    let cause = job.cause.as_ref().and_then(|cause| v1::ExitKind::try_from(cause.kind).ok());
-    if cause == Some(v1::ExitKind::DependencyFailed) && dependency_ids.is_empty() {
-        let message = format!("job {job_id} never ran: one of its dependencies was not satisfied");
-        let fix = format!(
-            "`yard why {job_id}` shows the dependency; then: yard retry {job_id} --after JOB"
-        );
-        return Err(Error::new(ErrorKind::Refused, message, fix));
-    }
-    Ok(dependency_ids)
+    let message = format!("{subject} never ran: a dependency was not satisfied");
+    let selector = match selected_tasks {
+        [] => job.id.to_string(),
+        tasks => format!("'{}[{}]'", job.id, format_ranges(tasks)),
+    };
+    let flag = if options.failed { " --failed" } else { "" };
+    let fix = format!(
+        "`yard why {example}` shows the dependency; then: yard retry {selector}{flag} --after JOB"
+    );
+    Err(Error::new(ErrorKind::Refused, message, fix))
 }
 
 /// Fails if the spec has values that are hidden from this user because another user owns the job.
@@ -413,7 +436,7 @@ async fn require_failed_tasks(
 ) -> Result<Vec<TaskRange>, Error> {
     let job_id = job.id;
     let tasks = if job.is_array {
-        failed_tasks(cluster, job, &selected_tasks).await?
+        failed_tasks(cluster, job, &selected_tasks, |_| true).await?
     } else {
         selected_tasks
     };
@@ -431,12 +454,13 @@ fn no_failures_error(job_id: u64, problem: &str) -> Error {
         .with_cli_hint(format!("omit --failed: yard retry {job_id}"))
 }
 
-/// The failed tasks among `selected_tasks`, or among all tasks if that list is empty. Unless the
-/// job has succeeded, its cancelled tasks are missing too, and so are included.
+/// The failed tasks with a matching cause among `selected_tasks`, or among all tasks if that list
+/// is empty. Unless the job has succeeded, its cancelled tasks are missing too, and are included.
 async fn failed_tasks(
     cluster: &Cluster,
     job: &v1::Job,
     selected_tasks: &[TaskRange],
+    matches_cause: impl Fn(Option<v1::ExitCause>) -> bool,
 ) -> Result<Vec<TaskRange>, Error> {
     let mut states = vec![v1::TaskState::Failed.into()];
     if job.state() != v1::JobState::Succeeded {
@@ -446,7 +470,8 @@ async fn failed_tasks(
     let is_selected = |task: &u32| {
         selected_tasks.is_empty() || selected_tasks.iter().any(|range| range.contains(*task))
     };
-    let tasks = failed_ranges.iter().flat_map(|failed_range| {
+    let matching_ranges = failed_ranges.iter().filter(|range| matches_cause(range.cause));
+    let tasks = matching_ranges.flat_map(|failed_range| {
         let range = failed_range.tasks.unwrap_or_default();
         range.first..range.first.saturating_add(range.len)
     });

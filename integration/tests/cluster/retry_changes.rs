@@ -105,3 +105,34 @@ fn why_gives_the_command_that_retries_a_task_with_more_memory_as_root() {
     let job = retry(&cluster, &suggested_arguments(&why));
     assert_eq!(cluster.json(&["show", &job])["task_count"], 2);
 }
+
+#[test]
+fn a_retry_changes_a_variable_with_the_flag_of_a_submission() {
+    let cluster = Cluster::start(1);
+    let first_job = submit_script_job(&cluster, "env: {A: a, B: b}", "echo $A $B");
+    cluster.yard(&["wait", &first_job]).run_ok();
+    let job = retry(&cluster, &[&first_job, "--env", "A=new"]);
+    assert_eq!(cluster.yard(&["logs", &job]).run_ok().stdout, "new b\n");
+}
+
+#[test]
+fn a_retry_names_the_tasks_that_a_dependency_has_blocked() {
+    let cluster = Cluster::start(1);
+    let first = submit_script_job(&cluster, "array: 0-2", "test $YARD_TASK_INDEX != 1");
+    let fields = format!("array: 0-2\nafter: {{each: [{first}]}}");
+    // In the second array, a task before the blocked one has failed too.
+    for script in ["true", "test $YARD_TASK_INDEX != 0 -o -e repaired"] {
+        let job = submit_script_job(&cluster, &fields, script);
+        cluster.yard(&["wait", &job]).run();
+        cluster.yard(&["retry", &job, "--failed"]).run().assert_stderr_has(&[
+            &format!("task 1 of job {job} never ran"),
+            &format!("yard why '{job}[1]'"),
+            &format!("yard retry {job} --failed --after JOB"),
+        ]);
+    }
+    fs::write(cluster.home.work_dir().join("repaired"), "").unwrap();
+    let unblocked = cluster.yard(&["retry", "last[0]"]).run_ok().stdout;
+    cluster.yard(&["wait", unblocked.trim()]).run();
+    let repair = submit_script_job(&cluster, "", "true");
+    retry(&cluster, &[unblocked.trim(), "--failed", "--after", &repair]);
+}

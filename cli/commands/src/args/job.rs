@@ -558,6 +558,9 @@ pub struct RetryArgs {
     /// New wall-clock limit per attempt, e.g. 2d
     #[arg(long, value_name = "DURATION")]
     pub time_limit: Option<String>,
+    /// Add or change an environment variable; repeatable
+    #[arg(long, value_name = "NAME=VALUE")]
+    pub env: Vec<String>,
     /// Change any other job file field, e.g. resources.gpus=2; repeatable
     #[arg(long, value_name = "FIELD=VALUE")]
     pub set: Vec<String>,

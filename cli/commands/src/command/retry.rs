@@ -22,6 +22,7 @@ pub(crate) async fn retry(session: &Session, args: &RetryArgs) -> Result<u8, Fai
     let fields = JobFields {
         memory: args.memory.clone(),
         time_limit: args.time_limit.clone(),
+        env: args.env.clone(),
         ..JobFields::default()
     };
     let options = RetryOptions {

@@ -236,7 +236,7 @@ async fn select_failed(
         let spec = parse_spec(&trials::spec_with_retries(&original.spec, job.id, &trials))?;
         return Ok(Selected { spec, scope: CloneScope::Trials(trials) });
     }
-    let mut tasks = failed_tasks(cluster, &job, no_task_filter).await?;
+    let mut tasks = failed_tasks(cluster, &job, no_task_filter, |_| true).await?;
     if tasks.is_empty() {
         return Err(refusal("no task has failed"));
     }
