@@ -164,6 +164,11 @@ pub const JOB_VARIABLES: &[VariableGroup] = &[
                 "With `code`, this node's copy of the [uploaded directory](../code.md).",
             ),
             (
+                "YARD_GIT_REVISION",
+                "With `code`, the git commit of the upload, followed by `+` if the files differ \
+                 from it. It is empty outside a repository.",
+            ),
+            (
                 "YARD_INPUT_<ID>",
                 "The path of an [input](../datasets.md#inputs), or of its copy on this node.",
             ),

@@ -34,6 +34,7 @@ pub const PLACEHOLDERS: &[&str] = &[
     "YARD_HOSTFILE",
     "YARD_MASTER_ADDR",
     "YARD_CODE_DIR",
+    "YARD_GIT_REVISION",
     "YARD_LOG_DIR",
     "YARD_METRICS_SOCKET",
     "YARD_RUN_ID",

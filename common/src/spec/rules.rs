@@ -412,7 +412,9 @@ impl<'tree> RuleChecker<'_, 'tree> {
                 &format!("launch {} has one command for all ranks", job.launch),
                 "write the command as a line, where the shell of each rank replaces it",
             ),
-            "YARD_CODE_DIR" if job.code.is_none() && self.is_field_valid("code") => {
+            "YARD_CODE_DIR" | "YARD_GIT_REVISION"
+                if job.code.is_none() && self.is_field_valid("code") =>
+            {
                 unset_issue("the job uploads no code", "add code: .")
             }
             "YARD_CHECKPOINT_DIR"

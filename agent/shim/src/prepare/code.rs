@@ -44,6 +44,8 @@ impl Step for UnpackCode {
     fn prepare(&self, sandbox: &mut Sandbox) -> Result<(), PrepareError> {
         if let Some(directory) = code_directory(sandbox) {
             sandbox.set_variable("YARD_CODE_DIR", sandbox.apply_code_mount(&directory).display());
+            let revision = sandbox.launch.code.as_ref().and_then(|code| code.revision.clone());
+            sandbox.set_variable("YARD_GIT_REVISION", revision.unwrap_or_default());
         }
         Ok(())
     }

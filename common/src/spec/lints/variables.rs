@@ -127,7 +127,7 @@ fn lint_unset_variable(
                 "the job has no `checkpoint`",
                 "add checkpoint: {format: FORMAT}, or {mode: published}".into(),
             ),
-            "YARD_CODE_DIR" if job.code.is_none() => {
+            "YARD_CODE_DIR" | "YARD_GIT_REVISION" if job.code.is_none() => {
                 empty_variable_warning("the job uploads no code", "add --code . or code: .".into())
             }
             "YARD_JOB_MOUNT_ROOT" if job.mounts.is_empty() => {
