@@ -70,7 +70,7 @@ fn read_all(name: &str, source: impl Read) -> Result<Vec<String>, ManifestError>
 
 /// The path of `batch.items` relative to the uploaded directory; `None` if it is outside of that
 /// directory.
-fn path_in_upload(spec: &JobSpec, batch: &Batch) -> Option<PathBuf> {
+pub(crate) fn path_in_upload(spec: &JobSpec, batch: &Batch) -> Option<PathBuf> {
     let (base, rest) = match batch.split_items_variable() {
         None => (spec.workdir.as_ref().map_or("", |path| path.as_str()), batch.items.as_str()),
         Some((variable, rest)) => match variable.strip_prefix(INPUT_PREFIX) {

@@ -13,6 +13,7 @@ use crate::input;
 use crate::local_time::WrittenTime;
 use crate::submit_context::SubmitContext;
 use flags::{apply_flags, split_name_and_value};
+use in_place::InPlaceScript;
 use inherit::InheritedVariables;
 use std::borrow::Cow;
 use std::path::{Path, PathBuf};
@@ -31,6 +32,7 @@ mod advice;
 mod attach;
 mod changes;
 mod flags;
+mod in_place;
 mod inherit;
 mod rows;
 mod script;
@@ -111,6 +113,8 @@ pub struct PreparedJob {
     pub unchecked: UncheckedJob,
     /// Whether the job sets its isolation class explicitly.
     has_explicit_isolation: bool,
+    /// The submitted script, if it is part of the job's code.
+    script: Option<InPlaceScript>,
 }
 
 impl PreparedJob {
@@ -373,24 +377,6 @@ impl UncheckedJob {
         self.context.absolute_path(&path.to_string_lossy()).map(|path| Some(path.into()))
     }
 
-    /// If the job is a Python script inside its uploaded code, the command that runs the uploaded
-    /// file instead of an inline copy. Many scripts open files relative to their own path.
-    fn uploaded_script_command(
-        &self,
-        spec: &JobSpec,
-        code_root: Option<&Path>,
-    ) -> Option<Vec<String>> {
-        if !self.is_script || !self.file_name.ends_with(".py") {
-            return None;
-        }
-        let path = self.context.absolute_path(&self.file_name).ok()?;
-        let relative_path = Path::new(&path).strip_prefix(code_root?).ok()?.to_str()?;
-        let shell = spec.shell_command();
-        let interpreter_words = shell.split_last()?.1.iter().map(ToString::to_string);
-        let script = format!("${{YARD_CODE_DIR}}/{relative_path}");
-        (!relative_path.contains("${")).then(|| interpreter_words.chain([script]).collect())
-    }
-
     /// The names and values of the variables to add to the job's `env`: inherited variables, active
     /// Python environments, and a `PYTHONPATH` with the directory of a Python script. Variables
     /// that the job sets itself are omitted.
@@ -481,15 +467,6 @@ impl UncheckedJob {
         }
         let inherited = inherit::select_variables(&spec.inherit_env, &self.context.variables);
         let code_root = self.code_root(&spec)?;
-        if let Some(words) = self.uploaded_script_command(&spec, code_root.as_deref()) {
-            draft.set_words("shell", &["/bin/bash", "-c"], "script");
-            draft.set_words(
-                "command",
-                &words.iter().map(String::as_str).collect::<Vec<_>>(),
-                "script",
-            );
-            spec = self.validate_draft(&draft)?;
-        }
         // Lint before the inherited variables are added: the user did not write them.
         let draft_warnings = self
             .without_expansions_in_own_values(&draft, &spec)
@@ -517,7 +494,12 @@ impl UncheckedJob {
             }
             spec = self.validate_draft(&draft)?;
         }
-        let command_warnings = advice::command_warnings(&spec, self.is_script)?;
+        let script = InPlaceScript::find(self, &spec, code_root.as_deref());
+        let command_warnings = advice::command_warnings(&spec, self.is_script && script.is_none())?;
+        if let Some(script) = &script {
+            script.set_command(&mut draft);
+            spec = self.validate_draft(&draft)?;
+        }
         self.check_indices_have_rows(&spec)?;
         let original_command = self.swap_in_keepalive_command(&mut draft, &spec)?;
         if !original_command.is_empty() {
@@ -536,6 +518,7 @@ impl UncheckedJob {
             warnings: warnings.chain(inherited.warning).chain(command_warnings).collect(),
             unchecked: self.clone(),
             has_explicit_isolation: draft.has_explicit_isolation(),
+            script,
         })
     }
 

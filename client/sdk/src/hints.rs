@@ -7,6 +7,8 @@
 use crate::cluster::Cluster;
 use crate::code::UploadRecord;
 use crate::draft::IN_MEMORY_CODE;
+use crate::submit_context::normalize_lexically;
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use yard_common::Diagnostic;
 use yard_common::spec::JobSpec;
@@ -17,11 +19,14 @@ use yard_proto::v1;
 /// The number of lines at the end of standard error that are examined.
 const ERROR_LINES_MAX: usize = 10;
 /// Phrases with which programs report a missing file, in lower case.
-const MISSING_FILE_PHRASES: [&str; 7] = [
+const MISSING_FILE_PHRASES: [&str; 10] = [
     "no such file",
     "not found",
     "notfounderror",
-    "does not exist",
+    "not exist",
+    "doesn't exist",
+    "nonexistent",
+    "non-existent",
     "cannot find",
     "cannot open",
     "couldn't find",
@@ -61,18 +66,19 @@ pub async fn add_failure_hint(
             view::remark::append(explanation, view::remark::warning(warning));
         }
     }
-    let is_program_failure = |failure: &&mut v1::FailureReport| {
-        use v1::ExitKind::{Exited, StartFailed};
-        matches!(failure.cause.unwrap_or_default().kind(), Exited | StartFailed)
-    };
-    if let Some(failure) = explanation.failure.as_mut().filter(is_program_failure) {
+    if let Some(failure) = &mut explanation.failure {
         let upload = job.code.as_ref().and_then(UploadRecord::load);
-        let error_text = String::from_utf8_lossy(&failure.stderr_tail);
+        let error_text = view::terminal::quoted_lines(&failure.stderr_tail).join("\n");
         let failed_job = FailedJob {
             missing_program: Some(&*failure.missing_program).filter(|name| !name.is_empty()),
             ..FailedJob::new(&spec, upload.as_ref(), &error_text)
         };
-        if let Some(Diagnostic { message, fix, .. }) = failed_job.find_hint() {
+        let hint = match failure.cause.unwrap_or_default().kind() {
+            v1::ExitKind::Exited | v1::ExitKind::StartFailed => failed_job.find_hint(),
+            v1::ExitKind::PrepareFailed if upload.is_some() => failed_job.upload_hint(),
+            _ => None,
+        };
+        if let Some(Diagnostic { message, fix, .. }) = hint {
             failure.facts.push(message);
             failure.hint = fix;
         }
@@ -138,7 +144,28 @@ impl<'a> FailedJob<'a> {
                 .or_else(|| python_not_found_hint(line))
                 .or_else(|| self.not_found_message_hint(line))
         });
-        stderr_hint.or_else(|| self.start_failure_hint(self.missing_program?))
+        stderr_hint
+            .or_else(|| self.start_failure_hint(self.missing_program?))
+            .or_else(|| self.repository_hint())
+    }
+
+    /// The hint for a file that the upload omits.
+    fn upload_hint(&self) -> Option<Diagnostic> {
+        let hint = self.error_lines.iter().find_map(|line| self.not_found_message_hint(line));
+        hint.or_else(|| self.repository_hint())
+    }
+
+    /// The hint for a job that needs its git repository. Many libraries only try to read it, so
+    /// there is no hint if an unrelated exception follows.
+    fn repository_hint(&self) -> Option<Diagnostic> {
+        let text = self.error_text.to_lowercase();
+        let markers = ["git repository", "gitrepository", " .git/", "/.git/", "'.git"];
+        let later_text = &text[markers.iter().filter_map(|marker| text.rfind(marker)).max()?..];
+        let names_git = |text: &str| text.split(|c: char| !c.is_alphabetic()).any(|it| it == "git");
+        let is_cause = later_text.rsplit_once("traceback").is_none_or(|(_, rest)| names_git(rest));
+        let cause = "the job's code is not a git repository: .git is never uploaded";
+        some_hint(cause, "read the commit from $YARD_GIT_REVISION")
+            .filter(|_| is_cause && has_uploaded_code(self.spec))
     }
 
     /// The hint for a rank that cannot find a file of a managed checkpoint, probably because
@@ -179,17 +206,54 @@ impl<'a> FailedJob<'a> {
     }
 
     fn missing_module_hint(&self, line: &str) -> Option<Diagnostic> {
-        let (_, rest) = line.split_once("No module named ")?;
-        let module = rest.split([' ', ';']).next()?.trim_matches('\'');
-        let module_path = module.replace('.', "/");
-        let candidates_in =
-            |base: &str| ["", ".py"].map(|extension| format!("{base}{module_path}{extension}"));
-        let mut candidate_paths = ["", "src/"].into_iter().flat_map(candidates_in);
-        if let Some(exclusion_hint) =
-            candidate_paths.find_map(|path| self.excluded_path_hint(Path::new(&path)))
-        {
-            return Some(exclusion_hint);
+        let first_word = |text: &str| Some(text.split([' ', ';']).next()?.replace('\'', ""));
+        let submodule_hint = || self.upload?.explain_submodule(|_| true);
+        if let Some((_, rest)) = line.split_once("cannot import name ") {
+            let (name, package) = rest.split_once(" from ")?;
+            let module = format!("{}.{}", first_word(package)?, first_word(name)?);
+            // An empty directory is a package without a location.
+            let is_empty_package = package.ends_with("(unknown location)");
+            let hint = self.omitted_module_hint(&module);
+            return hint.or_else(|| submodule_hint().filter(|_| is_empty_package));
         }
+        let module = first_word(line.split_once("No module named ")?.1)?;
+        self.omitted_module_hint(&module).or_else(|| {
+            let installation = self.installation_hint(&module)?;
+            let Some(Diagnostic { message, fix, .. }) = submodule_hint() else {
+                return Some(installation);
+            };
+            some_hint(message, format!("{fix}; if {module} is not in it, {}", installation.fix))
+        })
+    }
+
+    /// The hint for a Python module that exists on this machine, but was not uploaded. The job's
+    /// search path is unknown, so it may have any directory above an excluded path.
+    fn omitted_module_hint(&self, module: &str) -> Option<Diagnostic> {
+        let upload = self.upload?;
+        let ancestors =
+            upload.excluded.iter().flat_map(|it| Path::new(&it.path).ancestors().skip(1));
+        let bases: BTreeSet<&Path> = ancestors.chain([Path::new(""), self.workdir()]).collect();
+        let modules_in = |directory: &Path| {
+            let entries = std::fs::read_dir(upload.root.join(directory)).into_iter().flatten();
+            let names = entries.flatten().filter_map(|entry| entry.file_name().into_string().ok());
+            names.filter(|name| name.ends_with(".py") || name.ends_with(".so"))
+        };
+        bases.into_iter().find_map(|base| {
+            let path = base.join(module.replace('.', "/"));
+            let prefix = format!("{}.", path.file_name()?.to_str()?);
+            match modules_in(path.parent()?).find(|name| name.starts_with(&prefix)) {
+                Some(name) => upload.explain(&path.with_file_name(name)),
+                // A directory of logs may have the name of a module, as `wandb` does.
+                None => modules_in(&path).next().and_then(|_| upload.explain(&path)),
+            }
+        })
+    }
+
+    fn workdir(&self) -> &Path {
+        Path::new(self.spec.workdir.as_ref().map_or("", |workdir| workdir.as_str()))
+    }
+
+    fn installation_hint(&self, module: &str) -> Option<Diagnostic> {
         let cause = format!("the Python module {module} is not installed for the job");
         if module == "yardwork" {
             return some_hint(cause, "agents provide it, unless the command replaces $PYTHONPATH");
@@ -248,18 +312,23 @@ impl<'a> FailedJob<'a> {
         }
     }
 
-    /// The hint for a path that exists on this machine, but was excluded from the upload.
+    /// The hint for a path that exists on this machine, but was not uploaded. For a file that the
+    /// job may have tried to create, that is its directory.
     fn excluded_path_hint(&self, path: &Path) -> Option<Diagnostic> {
         let upload = self.upload?;
-        let workdir = self.spec.workdir.as_ref().map_or("", |workdir| workdir.as_str());
-        [Path::new(workdir).join(path), path.to_path_buf()].into_iter().find_map(|path| {
+        [self.workdir().join(path), path.to_path_buf()].into_iter().find_map(|path| {
             let path = path_in_code(path.to_str()?)?;
-            let exists = |_: &_| upload.root.join(&path).exists();
-            let exclusion = upload.exclusion_of(&path).filter(exists)?;
-            let path = path.display();
-            let reason = &exclusion.reason;
-            let cause = format!("{path} was not uploaded: {reason} excludes {}", exclusion.path);
-            some_hint(cause, format!("add the line !/{path} to .yardignore, and submit again"))
+            if let Some(hint) = upload.explain(&path).filter(|_| !upload.root.join(&path).is_dir())
+            {
+                return Some(hint);
+            }
+            let path = path.ancestors().take(2).find(|path| upload.root.join(path).exists())?;
+            let mut hint = upload.explain(path)?;
+            if upload.root.join(path).is_dir() {
+                let command = format!("mkdir -p {}", shell_quote(path.to_str()?));
+                hint.fix = format!("if the job only writes there, run {command}; or {}", hint.fix);
+            }
+            Some(hint)
         })
     }
 }
@@ -273,13 +342,7 @@ fn path_in_code(path: &str) -> Option<PathBuf> {
     } else {
         path
     };
-    let mut normalized = PathBuf::new();
-    for part in relative_path.split('/').filter(|part| !matches!(*part, "" | ".")) {
-        let cancels_previous_part = part == ".." && !normalized.ends_with("..") && normalized.pop();
-        if !cancels_previous_part {
-            normalized.push(part);
-        }
-    }
+    let normalized = normalize_lexically(Path::new(relative_path));
     normalized.components().next().is_some().then_some(normalized)
 }
 
@@ -364,7 +427,7 @@ mod tests {
         }
         let exclusion = |path: &str| Excluded { path: path.into(), ..Excluded::default() };
         let excluded = vec![exclusion("data/"), exclusion("src/lib/env/")];
-        let upload = UploadRecord { root: root.path().into(), excluded };
+        let upload = UploadRecord { root: root.path().into(), excluded, exceptions: Vec::new() };
         for (yaml, stderr, expected_text) in [
             ("", "FileNotFoundError: No such file: 'data/my set.csv'", "!/data/my set.csv "),
             ("", "cat: /var/s/1/code/./data/a.csv: No such file or directory", "!/data/a.csv "),
@@ -375,6 +438,41 @@ mod tests {
             let actual_fix = suggested_fix(&format!("code: .\n{yaml}"), Some(&upload), stderr);
             assert!(actual_fix.contains(expected_text), "{stderr}: {actual_fix}");
         }
-        assert_eq!(suggested_fix("code: .", Some(&upload), "cat: data/typo.csv: No such file"), "");
+    }
+
+    #[test]
+    fn failures_on_anything_that_the_upload_omits_get_a_hint() {
+        let top = tempfile::tempdir().unwrap();
+        let root = top.path().canonicalize().unwrap().join("p");
+        for name in ["ckpt/old", "wandb/run", "app/pkg/_C.abi3.so", "../shared/a.yaml"] {
+            std::fs::create_dir_all(root.join(name).parent().unwrap()).unwrap();
+            std::fs::write(root.join(name), "").unwrap();
+        }
+        std::os::unix::fs::symlink("ckpt/old", root.join("best")).unwrap();
+        let exclusion = |path: &str| Excluded { path: path.into(), ..Excluded::default() };
+        let excluded = ["ckpt/", "wandb/", "app/pkg/_C.abi3.so"].map(exclusion).into();
+        let upload = UploadRecord { root, excluded, exceptions: Vec::new() };
+        let cases = [
+            ("RuntimeError: Parent directory ckpt does not exist.", "mkdir -p ckpt"),
+            ("sh: 1: cannot create ckpt/new: Directory nonexistent", "mkdir -p ckpt"),
+            ("OSError: Cannot save file into a non-existent directory: 'ckpt'", "mkdir -p ckpt"),
+            ("cat: best: No such file or directory", "!/ckpt/old "),
+            ("cat: ../shared/a.yaml: No such file or directory", "--code"),
+            ("ModuleNotFoundError: No module named 'pkg._C'", "!/app/pkg/_C.abi3.so "),
+            ("ImportError: cannot import name '_C' from 'pkg' (a.py)", "!/app/pkg/_C.abi3.so "),
+            ("ModuleNotFoundError: No module named 'wandb'", "--python"),
+            ("git.exc.InvalidGitRepositoryError: /run/code", "$YARD_GIT_REVISION"),
+            ("fatal: not a git repository\nTraceback\nError: '['git']' failed", "$YARD_GIT_"),
+            ("fatal: not a git repository\nTraceback\nValueError: digits", ""),
+            ("saved ckpt/new\nValueError: bad ckpt", ""),
+            ("cat: typo: No such file", ""),
+        ];
+        let fixes = cases
+            .map(|(stderr, part)| (stderr, part, suggested_fix("code: .", Some(&upload), stderr)));
+        let is_wrong = |(_, part, fix): &&(_, &str, String)| {
+            !fix.contains(part) || part.is_empty() != fix.is_empty()
+        };
+        let wrong: Vec<_> = fixes.iter().filter(is_wrong).collect();
+        assert!(wrong.is_empty(), "{wrong:#?}");
     }
 }

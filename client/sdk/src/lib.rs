@@ -70,6 +70,7 @@ mod parameter_advice;
 pub mod pools;
 #[doc(hidden)]
 pub mod remove;
+mod required_paths;
 #[doc(hidden)]
 pub mod retry;
 #[doc(hidden)]

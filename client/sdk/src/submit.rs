@@ -101,20 +101,22 @@ pub fn report_prices(notify: impl Fn(Notice), response: &v1::SubmitResponse) {
 /// Scans the files to upload with a job. Returns `None` if there are none.
 ///
 /// # Errors
-/// If the code cannot be scanned, lacks the job's package list, or ignores its parameters.
+/// If the code cannot be scanned, lacks a path that the job needs, or ignores its parameters.
 pub fn scan(prepared: &PreparedJob) -> Result<Option<Arc<CodeBundle>>, Error> {
     let bundle = build_code_bundle(prepared)?;
-    crate::parameter_advice::refusal(prepared, bundle.as_deref()).map_or(Ok(bundle), Err)
+    let refusal = crate::parameter_advice::refusal(&prepared.as_written(), bundle.as_deref());
+    refusal.map_or(Ok(bundle), Err)
 }
 
 fn build_code_bundle(prepared: &PreparedJob) -> Result<Option<Arc<CodeBundle>>, Error> {
-    let generated_files = &prepared.generated;
+    let generated_files = &*prepared.files_from_memory();
     let mut bundle = match &prepared.code {
         Some(root) => code::scan(root, generated_files)?,
         None if generated_files.is_empty() => return Ok(None),
         None => code::build_bundle(PathBuf::new(), Vec::new(), generated_files)?,
     };
     crate::package_list::check(&prepared.spec, &bundle)?;
+    crate::required_paths::check(&prepared.spec, &bundle)?;
     bundle.warnings.extend(stale_output_warnings(&prepared.spec, &bundle));
     Ok(Some(Arc::new(bundle)))
 }
@@ -199,7 +201,7 @@ pub fn report_warnings(
         prepared.warnings.iter().chain(bundle.into_iter().flat_map(|bundle| &bundle.warnings));
     let all_warnings = local_warnings
         .cloned()
-        .chain(crate::checkpoint_advice::warnings(prepared, bundle))
+        .chain(crate::checkpoint_advice::warnings(&prepared.as_written(), bundle))
         .chain(coordinator_warnings.iter().map(|warning| Diagnostic::from(warning).to_string()));
     let warnings: Vec<String> = all_warnings.collect();
     let count = warnings.len();

@@ -89,11 +89,15 @@ impl SubmitContext {
 }
 
 /// Removes `.` and resolves `..` lexically, without access to the file system.
-fn normalize_lexically(path: &Path) -> PathBuf {
+pub(crate) fn normalize_lexically(path: &Path) -> PathBuf {
     let mut normalized = PathBuf::new();
     for part in path.components() {
         match part {
-            Component::ParentDir => drop(normalized.pop()),
+            Component::ParentDir
+                if normalized.is_absolute() || normalized.file_name().is_some() =>
+            {
+                normalized.pop();
+            }
             Component::CurDir => {}
             part => normalized.push(part),
         }

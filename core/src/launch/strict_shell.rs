@@ -10,14 +10,15 @@ use yard_common::spec::interpreter::ShellOutline;
 /// `set -e` misses the failure of a substitution, as in `export N=$(count)`. There, the handler
 /// runs in a subshell, and ends the main shell with a signal. A `$(...)` is a subshell without
 /// `set -e`, and a `<(...)` one that writes to a pipe of its own. That applies only to the
-/// command's own text: functions and sourced scripts were not written for it. A reader of a
-/// substitution may stop early.
+/// command's own text, and to the file `$0` if the command sources it: functions and other scripts
+/// were not written for it. A reader of a substitution may stop early.
 const HANDLER: &str = concat!(
     r#"_yard_failed() { local at="${BASH_COMMAND%%[ =]*}" why= nested=; "#,
     // In `first=$(echo "$list" | head -n 1)`, the writer gets SIGPIPE at random.
     r#"[[ ! ${_yard_sub-} || $- = *e* || $BASH_SUBSHELL = 0 || $2 != 141 || $3 != *" 0" ]] || "#,
     r#"trap '[[ $? != 141 ]] || exit 0' EXIT; "#,
-    r#"if [[ ${_yard_sub-} && ${#FUNCNAME[@]} = 1 && $BASH_SUBSHELL != 0 && ( $- != *e* || "#,
+    r#"if [[ ${_yard_sub-} && $BASH_SUBSHELL != 0 && ( ${#FUNCNAME[@]} = 1 || "#,
+    r#"${FUNCNAME[*]:1} = source && ${BASH_SOURCE[1]} = "$0" ) && ( $- != *e* || "#,
     r#"$BASH_SUBSHELL = 1 && -p /dev/fd/1 && ! /dev/fd/1 -ef /proc/$$/fd/1 ) ]]; then "#,
     r#"[[ $2 != 141 ]] || return 0; nested=1 why=" inside a substitution"; fi; "#,
     r#"[[ $at != return ]] || at="a function or wait"; "#,

@@ -321,12 +321,6 @@ fn a_path_outside_the_jobs_own_copy_is_refused() {
     let cluster = Cluster::start(1);
     let refusal = cluster.yard(&["submit", "--set", "checkpoint.path=out", "--", "true"]).run();
     refusal.assert_stderr_has(&["the job has neither", "add code: ."]);
-    let job = submit(&cluster.home, "checkpoint: {path: /srv/run}", "true");
-    cluster.yard(&["wait", &job]).run_expecting(125);
-    cluster
-        .yard(&["why", &job])
-        .run_ok()
-        .assert_stdout_has(&["/srv/run is not in the job's own copy"]);
 }
 
 #[test]

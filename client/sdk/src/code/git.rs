@@ -11,7 +11,7 @@ use std::sync::mpsc;
 use std::time::{Duration, Instant};
 use yard_runtime::archive::{EntryKind, Manifest};
 
-/// How long git may take to list the tracked files of one repository.
+/// How long git may take to list the tracked or the changed files of one repository.
 const LIST_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The files and submodules that git tracks, as absolute paths.
@@ -126,7 +126,10 @@ impl RevisionQuery {
         Some(RevisionQuery {
             commit_query: Query::start(root, &["rev-parse", "--verify", "HEAD"])?,
             // `git describe --dirty` would be simpler, but ignores `GIT_OPTIONAL_LOCKS`.
-            status_query: Query::start(root, &["status", "--porcelain", "--untracked-files=no"])?,
+            status_query: Query::start(
+                root,
+                &["status", "--porcelain", "--untracked-files=no", "."],
+            )?,
             tracked_files_query: Query::start(root, &["ls-files", "-z", "--recurse-submodules"])?,
         })
     }
@@ -134,13 +137,8 @@ impl RevisionQuery {
     /// Waits for the queries, and returns the commit hash, followed by `+` if the uploaded files
     /// differ from that commit. `omits_tracked_file` is whether `.yardignore` excludes a tracked
     /// file.
-    pub(super) fn finish(
-        self,
-        manifest: &Manifest,
-        omits_tracked_file: bool,
-        timeout: Duration,
-    ) -> Option<String> {
-        let deadline = Instant::now() + timeout;
+    pub(super) fn finish(self, manifest: &Manifest, omits_tracked_file: bool) -> Option<String> {
+        let deadline = Instant::now() + LIST_TIMEOUT;
         let queries = [self.commit_query, self.status_query, self.tracked_files_query];
         let [commit, changes, tracked] = queries.map(|query| query.wait_for_stdout(deadline));
         let commit = String::from_utf8(commit?).ok()?;

@@ -7,19 +7,17 @@ use super::ignore_file::YARDIGNORE;
 use super::select::{Excluded, SelectedEntry, Selection, select, unreadable_error};
 use crate::error::Error;
 use bytes::Bytes;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Component, Path, PathBuf};
-use std::time::Duration;
 use yard_common::limits::{CODE_BYTES_MAX, CODE_FILES_MAX, CODE_MANIFEST_BYTES_MAX};
 use yard_present::text;
 use yard_proto::v1::CodeRef;
 use yard_runtime::archive::{ContentId, Entry, EntryKind, Manifest, hash_file};
 use yard_runtime::digest::Sha256;
+use yard_runtime::download::make_target_relative;
 
-/// How long to wait after the scan for git to report the revision.
-const REVISION_TIMEOUT: Duration = Duration::from_millis(200);
 /// The error for an exceeded limit names this many of the largest paths.
 const LARGEST_PATHS_SHOWN: usize = 10;
 
@@ -58,7 +56,7 @@ pub fn scan(root: &Path, generated: &GeneratedFiles) -> Result<CodeBundle, Error
     let root = root.canonicalize().map_err(invalid_root_error)?;
     std::fs::read_dir(&root).map_err(invalid_root_error)?;
     let revision_query = RevisionQuery::start(&root);
-    let selection = select(&root)?;
+    let mut selection = select(&root)?;
     if selection.selected.is_empty() {
         let message = format!("code: {} has no files to upload", root.display());
         let fix = format!("if they are ignored, include them in {YARDIGNORE}: !train.py");
@@ -66,8 +64,15 @@ pub fn scan(root: &Path, generated: &GeneratedFiles) -> Result<CodeBundle, Error
     }
     check_limits(&root, &selection.selected)?;
     credentials::refusal(&root, &selection.selected).map_or(Ok(()), Err)?;
-    let entries = build_entries(&root, &selection.selected)?;
-    let link_target_warnings = symlink_warnings(&entries, &selection);
+    let mut entries = build_entries(&root, &selection.selected)?;
+    let link_target_warnings = redirect_links(&root, &mut entries, &selection);
+    // A submitted script is among the generated files, and so is uploaded even if it is ignored.
+    for exclusions in [&mut selection.excluded, &mut selection.notable_exclusions] {
+        exclusions.retain_mut(|exclusion| {
+            exclusion.partial |= generated.keys().any(|path| path.starts_with(&exclusion.path));
+            !generated.contains_key(Path::new(&exclusion.path))
+        });
+    }
     let Selection { excluded, notable_exclusions, mut warnings, .. } = selection;
     warnings.extend(link_target_warnings);
     let mut bundle = CodeBundle {
@@ -78,8 +83,7 @@ pub fn scan(root: &Path, generated: &GeneratedFiles) -> Result<CodeBundle, Error
     };
     // Whether `.yardignore` excludes a file that git tracks.
     let omits_tracked_file = bundle.excluded.iter().any(|exclusion| exclusion.tracked);
-    let finish_query =
-        |query: RevisionQuery| query.finish(&bundle.manifest, omits_tracked_file, REVISION_TIMEOUT);
+    let finish_query = |query: RevisionQuery| query.finish(&bundle.manifest, omits_tracked_file);
     bundle.code.revision = revision_query.and_then(finish_query).unwrap_or_default();
     Ok(bundle)
 }
@@ -92,12 +96,12 @@ pub(crate) fn build_bundle(
     generated: &GeneratedFiles,
 ) -> Result<CodeBundle, Error> {
     let new_entry = |path: &Path, kind| Entry { path: path.as_os_str().as_bytes().to_vec(), kind };
-    let mut directories: Vec<&Path> = generated.keys().filter_map(|path| path.parent()).collect();
-    directories.dedup();
+    let ancestors = generated.keys().flat_map(|path| path.ancestors().skip(1));
+    let directories: BTreeSet<&Path> = ancestors.filter(|path| path.parent().is_some()).collect();
     entries.retain(|entry| {
         let path = Path::new(std::ffi::OsStr::from_bytes(&entry.path));
         let is_generated_directory =
-            entry.kind == EntryKind::Directory && directories.contains(&path);
+            entry.kind == EntryKind::Directory && directories.contains(path);
         !is_generated_directory && !generated.contains_key(path)
     });
     entries.extend(directories.into_iter().map(|path| new_entry(path, EntryKind::Directory)));
@@ -105,7 +109,8 @@ pub(crate) fn build_bundle(
         let mut hasher = Sha256::default();
         hasher.update(bytes);
         let content = ContentId { sha256: hasher.finish(), len: bytes.len() as u64 };
-        entries.push(new_entry(path, EntryKind::File { content, executable: false }));
+        let executable = root.join(path).metadata().is_ok_and(|metadata| is_executable(&metadata));
+        entries.push(new_entry(path, EntryKind::File { content, executable }));
     }
     let manifest = Manifest::new(entries).map_err(|error| Error::local(&error, ""))?;
     let manifest_bytes = manifest.to_bytes();
@@ -154,7 +159,7 @@ fn build_entries(root: &Path, selected: &[SelectedEntry]) -> Result<Vec<Entry>, 
             let content = cache
                 .get_or_hash(path_bytes, metadata, || hash_file(&absolute_path))
                 .map_err(read_error)?;
-            EntryKind::File { content, executable: metadata.permissions().mode() & 0o111 != 0 }
+            EntryKind::File { content, executable: is_executable(metadata) }
         };
         entries.push(Entry { path: path_bytes.to_vec(), kind });
     }
@@ -162,27 +167,51 @@ fn build_entries(root: &Path, selected: &[SelectedEntry]) -> Result<Vec<Entry>, 
     Ok(entries)
 }
 
-/// Warnings about symlinks whose target is not uploaded.
-fn symlink_warnings(entries: &[Entry], selection: &Selection) -> Vec<String> {
-    let warning_for = |(entry, SelectedEntry { path, .. }): (&Entry, &SelectedEntry)| {
-        let EntryKind::Link(raw_target) = &entry.kind else { return None };
-        let raw_target = Path::new(std::ffi::OsStr::from_bytes(raw_target));
-        // A `partial` exclusion is a directory of which some files are still uploaded.
-        let is_excluded = |target: PathBuf| {
-            selection
-                .excluded
-                .iter()
-                .any(|exclusion| !exclusion.partial && target.starts_with(&exclusion.path))
+fn is_executable(metadata: &std::fs::Metadata) -> bool {
+    metadata.permissions().mode() & 0o111 != 0
+}
+
+/// Makes each symlink to an uploaded path point to the job's own copy of it. Returns warnings about
+/// the other symlinks, which stay as they are.
+fn redirect_links(root: &Path, entries: &mut [Entry], selection: &Selection) -> Vec<String> {
+    let is_uploaded = |target: &PathBuf| {
+        !selection.excluded.iter().any(|exclusion| target.starts_with(&exclusion.path))
+            || selection.selected.iter().any(|entry| entry.path == *target)
+    };
+    let mut warnings = Vec::new();
+    for (entry, SelectedEntry { path, .. }) in entries.iter_mut().zip(&selection.selected) {
+        let EntryKind::Link(bytes) = &mut entry.kind else { continue };
+        let original = Path::new(std::ffi::OsStr::from_bytes(bytes));
+        let target = match resolve_link_target(path, original) {
+            Some(_) => Some(original.to_path_buf()),
+            None => relative_target(root, path, original),
         };
-        resolve_link_target(path, raw_target).is_none_or(is_excluded).then(|| {
-            format!(
+        let leads_to_upload =
+            |target: &PathBuf| resolve_link_target(path, target).filter(is_uploaded).is_some();
+        match target.filter(leads_to_upload) {
+            Some(target) => *bytes = target.into_os_string().into_vec(),
+            None => warnings.push(format!(
                 "code: {} links to {}, which is not uploaded",
                 path.display(),
-                raw_target.display()
-            )
-        })
-    };
-    entries.iter().zip(&selection.selected).filter_map(warning_for).collect()
+                original.display()
+            )),
+        }
+    }
+    warnings
+}
+
+/// Rewrites the `target` of a link so that it stays below `root`; `None` if it ends elsewhere. Only
+/// the part up to `root` is resolved: it may have other symlinks, and the rest need not exist.
+fn relative_target(root: &Path, link_path: &Path, target: &Path) -> Option<PathBuf> {
+    let directory = link_path.parent()?;
+    let target = root.join(directory).join(target);
+    let ancestors: Vec<&Path> = target.ancestors().collect();
+    ancestors.into_iter().rev().find_map(|ancestor| {
+        let rest = target.strip_prefix(ancestor).ok()?;
+        let start = ancestor.canonicalize().ok().filter(|start| start.starts_with(root))?;
+        let may_leave_root = rest.components().any(|part| part == Component::ParentDir);
+        make_target_relative(root, directory, &start.join(rest)).filter(|_| !may_leave_root)
+    })
 }
 
 /// Enforces the limits on the number and total size of files, before any file is read.

@@ -3,9 +3,10 @@
 //! These rules apply, in order of decreasing precedence:
 //!
 //! 1. `.git` is never uploaded, and `__pycache__` only if git tracks its files.
-//! 2. A matching line of `.yardignore` includes or excludes a path.
-//! 3. Files that git tracks are uploaded.
-//! 4. Paths that match git's ignore files are excluded.
+//! 2. A directory without files is uploaded, since a job may write to it.
+//! 3. A matching line of `.yardignore` includes or excludes a path.
+//! 4. Files that git tracks are uploaded.
+//! 5. Paths that match git's ignore files are excluded.
 
 use super::git::{RepositoryFiles, TrackedPaths};
 use super::ignore_file::{IgnoreFile, Rule, YARDIGNORE};
@@ -20,6 +21,10 @@ use std::rc::Rc;
 /// The maximum number of entries that `Walk::warn_of_ineffective_includes` examines in excluded
 /// directories, when it searches for `!` lines that have no effect.
 const EXCLUDED_ENTRIES_EXAMINED_MAX: usize = 2_000;
+/// An ignored directory with more subdirectories than this is excluded, even if all are empty.
+const EMPTY_DIRECTORIES_MAX: usize = 100;
+/// The [`Excluded::reason`] of a submodule whose files were never checked out.
+pub(super) const EMPTY_SUBMODULE: &str = "uninitialized submodule";
 
 /// A file, directory or symlink that is uploaded.
 #[derive(Debug)]
@@ -162,6 +167,15 @@ pub(super) fn unreadable_error(path: &Path, error: &dyn std::error::Error) -> Er
     Error::invalid(message, format!("make it readable, or exclude it in {YARDIGNORE}"))
 }
 
+/// Whether a directory contains nothing but directories, at any depth.
+fn has_no_files(directory: &Path) -> bool {
+    let entries = ignore::WalkBuilder::new(directory).standard_filters(false).build();
+    entries.enumerate().all(|(index, entry)| {
+        let file_type = entry.ok().and_then(|entry| entry.file_type());
+        index <= EMPTY_DIRECTORIES_MAX && file_type.is_some_and(|file_type| file_type.is_dir())
+    })
+}
+
 impl DirectoryRules {
     fn yardignore_rule(&self, path: &Path, is_dir: bool) -> Option<Rule> {
         let has_excluded_ancestor = self.inherited_exclusion.is_some();
@@ -294,7 +308,12 @@ impl Walk<'_> {
         let file_type = entry.file_type().map_err(|error| unreadable_error(&path, &error))?;
         let is_dir = file_type.is_dir();
         let rule = rules.yardignore_rule(&path, is_dir);
-        let exclusion = rules.exclusion(&path, is_dir, rule.as_ref());
+        let mut exclusion = rules.exclusion(&path, is_dir, rule.as_ref());
+        // Git tracks no directories other than submodules.
+        if exclusion.is_none() && is_dir && rules.tracked.contains(&path) && has_no_files(&path) {
+            self.record_empty_submodule(&path);
+        }
+        exclusion.take_if(|it| is_dir && !matches!(it, Exclusion::BuiltIn) && has_no_files(&path));
         let is_special = !is_dir && !file_type.is_file() && !file_type.is_symlink();
         if entry.file_name() == ".git" || is_special && exclusion.is_none() {
             let exclusion = if is_special { Exclusion::SpecialFile } else { Exclusion::BuiltIn };
@@ -380,6 +399,17 @@ impl Walk<'_> {
             self.record_exclusion(excluded, &exclusion);
         }
         Ok(())
+    }
+
+    fn record_empty_submodule(&mut self, path: &Path) {
+        let is_dir = true;
+        let path = self.display_path_with_slash(path, is_dir);
+        self.selection.warnings.push(format!(
+            "code: the submodule {path} is not initialized, so it is empty\n  fix: run `git \
+             submodule update --init --recursive`, or exclude it in {YARDIGNORE}"
+        ));
+        let reason = EMPTY_SUBMODULE.into();
+        self.selection.excluded.push(Excluded { path, reason, ..Excluded::default() });
     }
 
     fn record_exclusion(&mut self, excluded: Excluded, exclusion: &Exclusion) {

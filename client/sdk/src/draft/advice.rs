@@ -10,8 +10,8 @@ use yard_common::spec::run::Command;
 const ARGUMENT_REFERENCES: [&str; 8] =
     ["$@", "${@", "$*", "${*", "$#", "getopts", "BASH_ARGV", "$argv"];
 
-/// The warnings about a job's command. `is_script` is whether the user submitted a script file
-/// instead of a job file.
+/// The warnings about a job's command. `is_script` is whether the command is the copy of a script
+/// file.
 ///
 /// # Errors
 /// If the job's `command` has several lines and would ignore the job's arguments.
@@ -34,8 +34,8 @@ pub(super) fn command_warnings(spec: &JobSpec, is_script: bool) -> Result<Vec<St
             if is_script && uses_own_directory(interpreter, text.as_str()) {
                 warnings.push(
                     "the script refers to files relative to its own location, but the job \
-                     runs a copy of it: use paths relative to the working directory, or run \
-                     the script in place, as a command after --"
+                     runs a copy of it: use paths relative to the working directory, or \
+                     upload its directory with --code"
                         .into(),
                 );
             }

@@ -98,6 +98,7 @@ fn scan_directory(
 ) -> Result<CodeBundle, Error> {
     let bundle = code::scan(root, attachments)?;
     crate::package_list::check(spec, &bundle)?;
+    crate::required_paths::check(spec, &bundle)?;
     let manifest_warning = crate::batch_manifest::check(spec, Some(root), &bundle.generated)?;
     manifest_warning.into_iter().for_each(|warning| cluster.emit_warning(warning));
     bundle.summary().iter().for_each(|line| cluster.emit_note(line.clone()));

@@ -2,6 +2,7 @@
 
 use super::*;
 use std::process::Command;
+use std::time::Duration;
 
 fn scan_directory(root: &Path) -> CodeBundle {
     scan(root, &GeneratedFiles::new()).unwrap()
@@ -180,15 +181,7 @@ fn revision_is_marked_as_dirty_if_the_upload_differs_from_the_commit() {
     for arguments in ["init -q", "add .", "commit -qm a"] {
         git(root, arguments);
     }
-    let revision = || {
-        let bundle = scan_directory(root);
-        let omits_tracked_file = bundle.excluded.iter().any(|exclusion| exclusion.tracked);
-        let timeout = Duration::from_secs(60);
-        RevisionQuery::start(root)
-            .unwrap()
-            .finish(&bundle.manifest, omits_tracked_file, timeout)
-            .unwrap()
-    };
+    let revision = || scan_directory(root).code.revision;
     let clean_revision = revision();
     assert_eq!(clean_revision.len(), 40);
     write_files(root, &[("out", "2")]);
@@ -206,6 +199,32 @@ fn revision_is_marked_as_dirty_if_the_upload_differs_from_the_commit() {
         assert_eq!(revision(), format!("{clean_revision}+"), "{name}");
         std::fs::remove_file(root.join(name)).unwrap();
     }
+}
+
+#[test]
+fn links_to_uploaded_files_stay_inside_the_upload() {
+    let top = temp_dir_with(&[("p/.gitignore", "data/"), ("p/data/x", ""), ("p/c/a", "")]);
+    let (top, root) = (top.path(), top.path().join("p"));
+    std::os::unix::fs::symlink("p", top.join("alias")).unwrap();
+    let cases = [
+        ("c/absolute", root.join("c/a"), "a".into()),
+        ("c/root", root.clone(), "..".into()),
+        ("through_alias", top.join("alias/c"), "c".into()),
+        ("dangling", root.join("out/new"), "out/new".into()),
+        ("out_and_in", "../p/c/a".into(), "c/a".into()),
+        // On shared storage, these still reach their files.
+        ("excluded", root.join("data/x"), root.join("data/x")),
+        ("outside", root.join("../q"), root.join("../q")),
+    ];
+    for (name, target, _) in &cases {
+        std::os::unix::fs::symlink(target, root.join(name)).unwrap();
+    }
+    let bundle = scan_directory(&root);
+    for (name, _, expected) in &cases {
+        let line = format!("  {name} -> {}\n", expected.display());
+        assert!(bundle.listing().contains(&line), "{line}{}", bundle.listing());
+    }
+    assert_eq!(bundle.warnings.len(), 2, "{:?}", bundle.warnings);
 }
 
 #[test]

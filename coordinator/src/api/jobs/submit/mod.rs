@@ -460,6 +460,7 @@ impl Api {
             &parsed.host_env_names,
         )?;
         let spec = spec_with_image.as_ref().unwrap_or(spec);
+        spec_checks::check_checkpoint_paths(spec)?;
         crate::api::volumes::check_job_volumes(state, workspace, spec)?;
         let owner_secrets =
             secret_binding::bind(state, (owner, workspace), spec, &parsed.submitted_secrets)?;

@@ -2,6 +2,7 @@
 //! makes.
 
 use crate::api::shared::refusal::Refusal;
+use std::path::Path;
 use yard_common::id::FeatureLevel;
 use yard_common::spec::JobSpec;
 use yard_common::spec::confidential::HIDDEN;
@@ -47,6 +48,25 @@ pub(super) fn check_newest_fields_are_supported(
     Err(Refusal::invalid(field, &problem))
 }
 
+/// Refuses a `checkpoint.path` on the node's own file system, as every node would. `spec` must have
+/// the default image of its pool.
+pub(super) fn check_checkpoint_paths(spec: &JobSpec) -> Result<(), Refusal> {
+    const CODE_MOUNT_POINT: &str = "/run/yard-code";
+    let workdir = Path::new(spec.workdir.as_ref().map_or("", |path| path.as_str()));
+    let paths = spec.checkpoint.iter().flat_map(|checkpoint| checkpoint.path.iter());
+    let path_on_node = (paths.map(|path| workdir.join(path.as_str())))
+        .find(|path| path.is_absolute() && !path.starts_with(CODE_MOUNT_POINT));
+    let Some(path) = path_on_node.filter(|_| spec.container_image().is_none()) else {
+        return Ok(());
+    };
+    let problem = format!(
+        "{} is not in the job's own copy of its code, and the job has no image; save to a relative \
+         path, or set checkpoint.dir instead if this one is on shared storage",
+        path.display()
+    );
+    Err(Refusal::invalid("checkpoint.path", &problem))
+}
+
 /// Refuses mounts that overlap the default data directory of agents. Each agent also checks its
 /// actual directory.
 pub(super) fn check_mount_paths(spec: &JobSpec) -> Result<(), Refusal> {
@@ -54,7 +74,7 @@ pub(super) fn check_mount_paths(spec: &JobSpec) -> Result<(), Refusal> {
     for (index, mount) in spec.mounts.iter().enumerate() {
         let path = mount.path.as_str();
         if mount.covers(DEFAULT_AGENT_DATA_DIR)
-            || std::path::Path::new(path).starts_with(DEFAULT_AGENT_DATA_DIR)
+            || Path::new(path).starts_with(DEFAULT_AGENT_DATA_DIR)
         {
             let problem = format!(
                 "{path} would hide the agent's own files in {DEFAULT_AGENT_DATA_DIR}; mount \
