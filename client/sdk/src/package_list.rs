@@ -13,12 +13,20 @@ use yard_common::spec::{JobSpec, closest_match};
 const FOREIGN_LOCKS: [&str; 3] = ["poetry.lock", "pdm.lock", "pixi.lock"];
 
 /// # Errors
-/// If the file or its lock file is not uploaded, is outdated, or is of another tool than pip, uv
-/// or conda.
+/// If the file, its lock file or its `.python-version` is not uploaded, is outdated, or is of
+/// another tool than pip, uv or conda.
 pub(crate) fn check(spec: &JobSpec, bundle: &CodeBundle) -> Result<(), Error> {
     let Some(python) = &spec.python else { return Ok(()) };
     let file = python.file.as_str().trim_start_matches("./");
     check_uploaded(file, bundle)?;
+    if !spec.env.keys().any(|name| name.as_str() == "UV_PYTHON")
+        && python.format() != PackageFileFormat::Conda
+        && let Some(version_file) = (Path::new(file).ancestors().skip(1))
+            .map(|directory| directory.join(".python-version"))
+            .find(|path| bundle.root.join(path).is_file())
+    {
+        check_uploaded(&version_file.to_string_lossy(), bundle)?;
+    }
     let path = bundle.root.join(file);
     let (text, directory) = (read(&path).unwrap_or_default(), path.with_file_name(""));
     let refuse = |problem: &str, format: &str| {

@@ -377,7 +377,7 @@ async fn submit_retry(
         spec,
         format,
         code,
-        retried_job_id: original_job.id,
+        retried_job_id: Some(original_job.id),
         ..Default::default()
     };
     let response = match crate::code::submit(cluster, request, new_bundle).await {

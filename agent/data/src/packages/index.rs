@@ -4,6 +4,7 @@
 
 use super::request::{DependencyFormat, RequestedPackages};
 use super::{PackageSettings, local};
+use serde_json::json;
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -144,6 +145,35 @@ pub(super) fn configure_uv(
         .get(PIP_NO_INDEX)
         .or_else(|| pip_config.get("no-index").filter(|_| !job_replaces_uv_index));
     no_index_setting.is_some_and(|value| is_true(value))
+}
+
+/// A `pip.conf` and a `uv.toml` that give the node's indexes to the installers that a job runs.
+pub(super) fn configs_for_job(settings: &PackageSettings, variables: &Variables) -> [String; 2] {
+    let mut own = Variables::from_iter(settings.ca_file.clone().map(|file| ("cert".into(), file)));
+    if let Some(index) = &settings.index {
+        let is_directory = index.starts_with('/');
+        let url = if is_directory { local::file_url(Path::new(index)) } else { index.clone() };
+        own.extend(is_directory.then(|| ("find-links".into(), url.clone())));
+        own.insert("index-url".into(), url);
+    }
+    let pip_lines = own.iter().map(|(key, value)| format!("{key} = {value}\n"));
+    let pip_config = pip_lines.collect::<String>();
+    let mut all = read_pip_config(&home_directory(variables), /* own_file */ None);
+    all.extend(own);
+    let uv_lines = all.iter().filter_map(|(key, value)| match key.as_str() {
+        "index-url" => Some(format!("{key} = {}\n", json!(value))),
+        "extra-index-url" | "find-links" => {
+            Some(format!("{key} = {}\n", json!(Vec::from_iter(value.split_whitespace()))))
+        }
+        _ => None,
+    });
+    [("global", pip_config), ("pip", uv_lines.collect())].map(|(section, lines)| {
+        if lines.is_empty() { lines } else { format!("[{section}]\n{lines}") }
+    })
+}
+
+pub(super) fn home_directory(variables: &Variables) -> PathBuf {
+    variables.get("HOME").map(PathBuf::from).unwrap_or_default()
 }
 
 /// Whether a value turns on a setting of pip.

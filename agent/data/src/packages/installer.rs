@@ -1,7 +1,7 @@
 //! Builds and runs the commands that install packages: uv, and conda for the conda packages of an
 //! environment file. These programs are the *installers*.
 
-use super::index::{self, Variables};
+use super::index::{self, Variables, home_directory};
 use super::overlay::{self, LocalProject};
 use super::pins::Pins;
 use super::process::{self, ProcessOutput};
@@ -520,10 +520,6 @@ fn remove_variables(command: &mut Command, matches: impl Fn(&str) -> bool) {
     for name in names.filter(|name| matches(name)).collect::<Vec<_>>() {
         command.env_remove(name);
     }
-}
-
-fn home_directory(variables: &Variables) -> PathBuf {
-    variables.get("HOME").map(PathBuf::from).unwrap_or_default()
 }
 
 fn is_build_variable(name: &str) -> bool {

@@ -255,6 +255,7 @@ fn prepare_environment(
     activation.packages.truncate(yard_metrics::limits::PACKAGE_NAMES_MAX);
     if let Some(uv) = &uv {
         let directories = (&*environment.directory, &*packages.working_directory);
+        overlay.write_configs(index::configs_for_job(&request.settings, &variables))?;
         overlay.write_wrappers(directories, uv, &request.options, &mut activation)?;
     }
     let response_error =

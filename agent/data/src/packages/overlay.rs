@@ -76,6 +76,16 @@ impl Overlay<'_> {
         lines.join("\n").replace(&*self.code_directory.to_string_lossy(), "")
     }
 
+    /// Writes the settings of pip and uv, unless they are empty. The wrapper names the latter.
+    pub(super) fn write_configs(&self, texts: [String; 2]) -> Result<(), PackageFailure> {
+        let paths = [self.prefix().join("pip.conf"), self.directory.join("bin/config/uv/uv.toml")];
+        paths.iter().zip(texts).filter(|(_, text)| !text.is_empty()).try_for_each(|(path, text)| {
+            fs::create_dir_all(path.with_file_name(""))
+                .and_then(|()| fs::write(path, text))
+                .map_err(PackageFailure::write_error_at(path))
+        })
+    }
+
     /// Writes the wrappers for a job whose packages were installed in `project`. `uv` is the
     /// node's.
     pub(super) fn write_wrappers(
@@ -91,7 +101,8 @@ impl Overlay<'_> {
         let mut scripts = vec![("uv", uv_wrapper_script(uv, project, options))];
         // The node's own pip would install outside the environment.
         if !environment.join("bin/pip").exists() {
-            let script = format!("#!/bin/sh\nexec {} pip \"$@\"\n", quote(uv));
+            let script =
+                format!("#!/bin/sh\nexec {} pip \"$@\"\n", quote(&bin_directory.join("uv")));
             scripts.extend([("pip", script.clone()), ("pip3", script)]);
         }
         for (name, script) in scripts {

@@ -1,9 +1,9 @@
 //! An attempt's own view of a cached environment, on a node that cannot mount an overlay file
 //! system: a copy of the environment, in the directory that has the job's projects.
 
-use std::fs::{self, File, Metadata, Permissions};
+use std::fs::{self, File};
 use std::io;
-use std::os::unix::fs::{PermissionsExt, symlink};
+use std::os::unix::fs::symlink;
 use std::path::Path;
 
 /// Adds the files of `environment` to `private`, and keeps those that are there.
@@ -22,7 +22,10 @@ pub(super) fn copy_environment(environment: &Path, private: &Path) -> io::Result
             } else if metadata.is_symlink() {
                 symlink(fs::read_link(source)?, target)?;
             } else {
-                link_or_copy(&source, &metadata, &target)?;
+                // The job could write through a hard link.
+                fs::copy(source, &target)?;
+                // Cached bytecode is valid only for a source of the same age.
+                File::open(target)?.set_modified(metadata.modified()?)?;
             }
         }
     }
@@ -38,18 +41,6 @@ pub(super) fn copy_environment(environment: &Path, private: &Path) -> io::Result
         }
     }
     Ok(())
-}
-
-/// Installers replace files, so a hard link suffices if nothing can write through it. Root can.
-fn link_or_copy(source: &Path, metadata: &Metadata, target: &Path) -> io::Result<()> {
-    let mode = metadata.permissions().mode();
-    if !nix::unistd::geteuid().is_root() && fs::hard_link(source, target).is_ok() {
-        let read_only = Permissions::from_mode(mode & !0o222);
-        return if mode & 0o222 == 0 { Ok(()) } else { fs::set_permissions(target, read_only) };
-    }
-    fs::copy(source, target)?;
-    // Cached bytecode is valid only for a source of the same age.
-    File::open(target)?.set_modified(metadata.modified()?)
 }
 
 #[cfg(test)]
@@ -73,8 +64,7 @@ mod tests {
             [read("own/bin/pip"), read("env/bin/pip")],
             ["own", "env"].map(interpreter_line)
         );
-        // This write is refused unless the test runs as root.
-        let _ = fs::write(path("own/a.py"), "3");
+        fs::write(path("own/a.py"), "3").unwrap();
         assert_eq!(read("env/a.py"), "1");
     }
 }

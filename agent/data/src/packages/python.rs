@@ -69,7 +69,8 @@ impl PythonSearch<'_> {
     fn find_requested(&self) -> Result<(Python, Option<String>), PackageFailure> {
         let RequestedPackages { code_directory, working_directory, .. } = self.packages;
         let mut request = self.variables.get("UV_PYTHON").map(|pin| ("UV_PYTHON", pin.clone()));
-        let files = working_directory.ancestors().map(|directory| directory.join(VERSION_FILE));
+        let package_file = working_directory.join(&self.packages.package_file);
+        let files = package_file.ancestors().skip(1).map(|directory| directory.join(VERSION_FILE));
         let file = files.take_while(|it| it.starts_with(code_directory)).find(|it| it.is_file());
         if let Some(file) = file.filter(|_| request.is_none()) {
             let text = read_and_convert_to_utf8(code_directory, &file)?;

@@ -15,6 +15,21 @@ is_in_other_locked_project() {
   [ -n "$directory" ]
 }
 
+# An edit of a hard link would reach later jobs through uv's cache.
+export UV_LINK_MODE=${UV_LINK_MODE:-copy}
+# `uv pip` gets the indexes that pip has: those of the job's variables, and else the node's.
+if [ "${1-}" = pip ]; then
+  export XDG_CONFIG_DIRS=${0%/*}/config:${XDG_CONFIG_DIRS:-/etc/xdg}
+  for name in INDEX_URL EXTRA_INDEX_URL; do
+    from=PIP_$name to=UV_$name
+    [ -z "${!from-}" ] || export "$to=${!to:-${!from}}"
+  done
+  [ -z "${PIP_FIND_LINKS-}" ] || export UV_FIND_LINKS=${UV_FIND_LINKS:-${PIP_FIND_LINKS// /,}}
+  case ${2-}:${PIP_NO_INDEX-} in
+    install:1 | install:true | install:yes | install:on) set -- pip install --no-index "${@:3}" ;;
+  esac
+fi
+
 python=${VIRTUAL_ENV:-${CONDA_PREFIX-}}/bin/python
 if [ "${1-}" != run ] || [ -e .venv/pyvenv.cfg ] || [ -n "${UV_PROJECT_ENVIRONMENT-}" ] ||
   is_in_other_locked_project; then

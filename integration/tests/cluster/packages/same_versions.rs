@@ -51,7 +51,7 @@ fn nodes_and_retries_of_a_job_get_the_same_versions_as_root() {
     let run = |placement: &str, command: &str| {
         let job = format!(
             "python: r.txt\ncode: .\nresources: {{cpus: 1, memory: 1GiB}}\n{placement}\n\
-             env: {{PIP_NO_INDEX: '1', PIP_FIND_LINKS: {index:?}}}\ncommand: |\n  {command}\n"
+             command: |\n  {command}\n"
         );
         hosts.yard_run_command(&job).run_ok().stdout
     };
@@ -69,6 +69,10 @@ fn nodes_and_retries_of_a_job_get_the_same_versions_as_root() {
 
     assert_eq!(run(&on("n1"), CHANGE_ENVIRONMENT), "2\n3\n");
     assert_eq!(run(&on("n1"), PRINT_BOTH_VERSIONS), "1 1\n");
+
+    // The job's own installers use the node's index too.
+    let install = "uv pip install -q base==2; pip install -q --force-reinstall more";
+    assert_eq!(run(&on("n1"), &format!("{install}; {PRINT_BOTH_VERSIONS}")), "2 1\n");
 }
 
 #[test]
@@ -145,4 +149,27 @@ fn program_of_the_jobs_own_project_runs_without_a_shell() {
     let wheels = format!("PIP_FIND_LINKS={}", fixture.cluster.home.path("wheels").display());
     let args = ["run", "job.yaml", "--env", &wheels, "--env", "PIP_NO_INDEX=1"];
     fixture.cluster.yard(&args).run_ok().assert_stdout_has(&["/src/mylib.py"]);
+}
+
+#[test]
+fn edit_of_a_package_that_a_job_has_installed_reaches_no_other_job() {
+    let fixture = Fixture::start();
+    fixture.write_file("r.txt", "base\n");
+    let install = "uv pip install -q more; python -c 'import more; print(more.VERSION)'";
+    let edit = "echo 'VERSION = 3' >>$(python -c 'import more; print(more.__file__)')";
+    for _ in 0..2 {
+        assert_eq!(fixture.run_and_split_stdout("r.txt", &format!("{install}; {edit}")), ["1"]);
+    }
+}
+
+#[test]
+fn python_version_next_to_the_package_list_is_obeyed() {
+    let fixture = Fixture::start();
+    fixture.write_file("a/r.txt", "base\n");
+    fixture.write_file("a/.python-version", "3.99\n");
+    fixture.run_job("a/r.txt", &[], "true").assert_stderr_has(&["asks for Python 3.99"]);
+    fixture.write_file(".yardignore", ".python-version\n");
+    fixture
+        .run_job("a/r.txt", &[], "true")
+        .assert_stderr_has(&["add the line !/a/.python-version"]);
 }

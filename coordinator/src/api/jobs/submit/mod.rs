@@ -137,7 +137,7 @@ impl ParsedJob {
             canonical_json,
             code,
             packages_sha256: None,
-            retried_job: Some(JobId(request.retried_job_id)).filter(|id| id.0 > 0),
+            retried_job: request.retried_job_id.map(JobId),
             has_explicit_workdir,
             host_env_names,
             submitted_secrets: Vec::new(),
