@@ -56,7 +56,7 @@ pub struct PythonOptions {
 pub enum PackageFileFormat {
     /// A requirements file, as for `pip install -r`.
     Requirements,
-    /// `pyproject.toml`.
+    /// `pyproject.toml` or `setup.py`.
     Project,
     /// `uv.lock`.
     Lock,
@@ -77,7 +77,7 @@ impl PackageFileFormat {
     #[must_use]
     pub fn of(path: &str) -> PackageFileFormat {
         match path.rsplit('/').next().unwrap_or(path) {
-            "pyproject.toml" => PackageFileFormat::Project,
+            "pyproject.toml" | "setup.py" => PackageFileFormat::Project,
             "uv.lock" => PackageFileFormat::Lock,
             name if name.ends_with(".yml") || name.ends_with(".yaml") => PackageFileFormat::Conda,
             _ => PackageFileFormat::Requirements,
@@ -116,20 +116,23 @@ impl Python {
 pub fn conversion_of(file_name: &str) -> Option<&'static str> {
     Some(match file_name {
         "poetry.lock" => {
-            "run `uvx --with poetry-plugin-export poetry export --without-hashes --all-groups -o \
-             requirements.txt`, and name that file; add the line `-e .` if the job imports the \
-             project"
+            "run `uv tool run --with poetry-plugin-export poetry export --without-hashes \
+             --all-groups -o requirements.txt` and `poetry run python -V | cut -c8- \
+             >.python-version`, and name requirements.txt; add the line `-e .` if the job imports \
+             the project"
         }
         "pdm.lock" => {
-            "run `pdm export --no-hashes -o requirements.txt`, and name that file; add the line \
-             `-e .` if the job imports the project"
+            "run `pdm export --no-hashes -o requirements.txt` and `pdm run python -V | cut -c8- \
+             >.python-version`, and name requirements.txt; add the line `-e .` if the job imports \
+             the project"
         }
         "Pipfile" | "Pipfile.lock" => {
-            "run `pipenv requirements > requirements.txt`, and name that file"
+            "run `pipenv requirements >requirements.txt` and `pipenv run python -V | cut -c8- \
+             >.python-version`, and name requirements.txt"
         }
         "pixi.toml" | "pixi.lock" => {
             "run `pixi workspace export conda-environment --from-lock-file environment.yml`, and \
-             name that file"
+             name that file; up to pixi 0.69, the option is --from-lockfile"
         }
         "conda-lock.yml" | "conda list" => {
             "run `conda env export > environment.yml` in the installed environment, and name that \

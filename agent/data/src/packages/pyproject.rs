@@ -45,8 +45,8 @@ impl Project<'_> {
         self.get(&["project"]).is_some()
     }
 
-    pub(super) fn has_requires_python(&self) -> bool {
-        self.get(&["project", "requires-python"]).is_some()
+    pub(super) fn requires_python(&self) -> Option<&str> {
+        self.get(&["project", "requires-python"])?.as_str()
     }
 
     /// The requirements that the file lists for the project and for `extras`.

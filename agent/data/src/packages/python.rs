@@ -79,17 +79,19 @@ impl PythonSearch<'_> {
             let line = lines.find(|line| line.contains('.'));
             request = line.map(|line| (VERSION_FILE, line.into()));
         }
-        let path = match &request {
-            Some((source, version)) => self
+        let project = Project::read(working_directory);
+        let path = match (&request, project.requires_python().filter(|_| self.is_project())) {
+            (Some((source, version)), _) => self
                 .ask_uv(Some(version))
                 .or_else(|| self.ask_uv(Some(without_patch(version))))
                 .ok_or_else(|| self.missing(source, version))?,
-            None if self.is_project() && Project::read(working_directory).has_requires_python() => {
-                self.ask_uv(None)
-                    .ok_or_else(|| self.missing("pyproject.toml", "in requires-python"))?
+            (None, Some(range)) => {
+                self.ask_uv(None).ok_or_else(|| self.missing("pyproject.toml", range))?
             }
-            None => find_program("python3", self.variables.get("PATH").map_or("", String::as_str))
-                .ok_or_else(|| self.missing("the job", "3 in its PATH"))?,
+            (None, None) => {
+                find_program("python3", self.variables.get("PATH").map_or("", String::as_str))
+                    .ok_or_else(|| self.missing("the job", "3"))?
+            }
         };
         let python = self.probe(path)?;
         let actual = python.version.split_whitespace().next().unwrap_or_default();
@@ -126,9 +128,9 @@ impl PythonSearch<'_> {
 
     fn missing(&self, source: &str, version: &str) -> PackageFailure {
         PackageFailure::job_error(format!(
-            "{source} asks for Python {version}, which node {} does not have; install it there, \
-             use an image or a conda environment file, or accept another with --env \
-             UV_PYTHON=VERSION",
+            "{source} asks for Python {version}, which node {} does not have in the job's PATH; \
+             install it there, add its directory to env.PATH, use an image or a conda environment \
+             file, or accept another with --env UV_PYTHON=VERSION",
             self.node
         ))
     }

@@ -111,7 +111,9 @@ impl RequestedPackages {
         options: &PythonOptions,
     ) -> Result<(), PackageFailure> {
         let (code, directory) = (&self.code_directory, &self.working_directory);
-        read_and_convert_to_utf8(code, &directory.join(PYPROJECT_FILE))?;
+        if !self.package_file.ends_with("setup.py") {
+            read_and_convert_to_utf8(code, &directory.join(PYPROJECT_FILE))?;
+        }
         let project = Project::read(directory);
         let read =
             |path: &Path| path.is_file().then(|| read_and_convert_to_utf8(code, path).ok())?;

@@ -173,3 +173,11 @@ fn python_version_next_to_the_package_list_is_obeyed() {
         .run_job("a/r.txt", &[], "true")
         .assert_stderr_has(&["add the line !/a/.python-version"]);
 }
+
+#[test]
+fn setup_py_installs_its_project() {
+    let fixture = Fixture::start();
+    fixture.write_project(".", "base");
+    fixture.write_file("setup.py", "");
+    assert_eq!(fixture.run_and_split_stdout("setup.py", "mylib")[0], "/src/mylib.py");
+}
