@@ -48,7 +48,9 @@ fn required_paths(spec: &JobSpec) -> Vec<(String, PathBuf)> {
     let mut paths = vec![("workdir".to_string(), workdir.to_path_buf())];
     for (id, input) in &spec.inputs {
         let is_mounted = spec.mounts.iter().any(|mount| mount.covers(input.path_text()));
-        if !input.optional && !is_mounted && input.job.is_none() && input.producer().is_none() {
+        // The coordinator refuses a URL, and lists the forms that an input can have.
+        let is_path = input.producer().is_none() && !input.path_text().contains("://");
+        if !input.optional && !is_mounted && input.job.is_none() && is_path {
             paths.push((format!("inputs.{id}"), input.path_text().into()));
         }
     }
