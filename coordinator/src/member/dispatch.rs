@@ -14,15 +14,18 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use tokio_util::sync::CancellationToken;
 use yard_common::ExitCause;
-use yard_common::id::{AllocationId, MachineId, NodeId};
+use yard_common::id::{AllocationId, LogIndex, MachineId, NodeId};
 use yard_core::command::{ClusterCommand, Command, JobCommand, NodeCommand, Object, Reply, Stamp};
 use yard_core::event::{ApplyResult, Event};
 use yard_core::sharing::Preemptor;
 use yard_core::state::State;
 
-/// Dispatches entries until `stop` is cancelled or Raft has stopped.
+/// Dispatches entries until `stop` is cancelled or Raft has stopped. The consumers were built from
+/// the state at `start_index`. The attempt history also needs the entries before it, which Raft may
+/// have replayed by then, because its journal lacks the last second before a crash.
 pub(crate) async fn run(
     coordinator: Arc<LocalCoordinator>,
+    start_index: LogIndex,
     mut updates: Subscription,
     stop: CancellationToken,
 ) {
@@ -32,6 +35,10 @@ pub(crate) async fn run(
             update = updates.next() => update,
         };
         match update {
+            Ok(Update::Entry(entry)) if entry.index <= start_index => {
+                record_attempts(&coordinator, &entry);
+            }
+            Ok(Update::SnapshotInstalled(index)) if index <= start_index => {}
             Ok(Update::Entry(entry)) => dispatch_entry(&coordinator, &entry),
             // A snapshot has replaced the state.
             Ok(Update::SnapshotInstalled(_)) => reload_from_state(&coordinator),
@@ -56,9 +63,12 @@ fn reload_from_state(coordinator: &LocalCoordinator) {
     coordinator.sampler_wakeup.notify_one();
 }
 
-/// Records the nodes and the network of each new allocation in the attempt history. Also marks each
-/// allocation whose job saves results, so that its record is retained longer.
-fn record_new_allocations(coordinator: &LocalCoordinator, entry: &AppliedEntry) {
+/// Records an entry in the attempt history, with the nodes and the network of each new allocation.
+/// Also marks each allocation whose job saves results, so that its record is retained longer.
+fn record_attempts(coordinator: &LocalCoordinator, entry: &AppliedEntry) {
+    for (envelope, command, result) in &entry.commands {
+        coordinator.attempts.record_applied(envelope, command, result);
+    }
     let mut cached_state = None;
     for event in entry.commands.iter().flat_map(|(_, _, result)| &result.events) {
         let Event::AllocationGranted { allocation, job, .. } = event else { continue };
@@ -113,8 +123,8 @@ fn find_preemptor(entry: &AppliedEntry, event: &Event) -> Option<(AllocationId, 
 fn dispatch_entry(coordinator: &LocalCoordinator, entry: &AppliedEntry) {
     let mut effects = EntryEffects::default();
     let entry_events = events_for_watches(entry);
-    for (envelope, command, result) in &entry.commands {
-        coordinator.attempts.record_applied(envelope, command, result);
+    record_attempts(coordinator, entry);
+    for (_, command, result) in &entry.commands {
         effects.add_command(command, result);
         if let Command::Job(job_command) = command
             && let JobCommand::Submit(new_job) | JobCommand::Replace { replacement: new_job, .. } =
@@ -127,7 +137,6 @@ fn dispatch_entry(coordinator: &LocalCoordinator, entry: &AppliedEntry) {
             coordinator.autoscaler_wakeup.notify_one();
         }
     }
-    record_new_allocations(coordinator, entry);
     if effects.affects_leases() {
         // The current state may be newer than the entry. That is safe: everything applied is
         // committed.

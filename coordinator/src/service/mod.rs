@@ -446,7 +446,7 @@ impl Service {
                 round_trip_ms: options.round_trip_ms,
                 build,
             };
-            let (raft_service, history_feed) =
+            let (raft_service, [history_feed, updates]) =
                 proposer::Service::start_subscribed(raft_options, Arc::clone(&env), peers.clone())
                     .await?;
             let raft_handle = raft_service.handle();
@@ -457,7 +457,7 @@ impl Service {
                 raft_handle.clone(),
                 storage_identity.incarnation,
             );
-            let (applied_index, state, updates) = raft_handle.subscribe();
+            let (applied_index, state) = raft_handle.state();
             let (leases, promise_writer) = LeaseService::new(
                 storage_identity.member,
                 options.longest_lease,
@@ -520,7 +520,8 @@ impl Service {
                 stop: stop.clone(),
             });
             let mut tasks = TokioTasks::new(stop.clone());
-            tasks.spawn("follow", dispatch::run(Arc::clone(&coordinator), updates, stop.clone()));
+            let follower = Arc::clone(&coordinator);
+            tasks.spawn("follow", dispatch::run(follower, applied_index, updates, stop.clone()));
             tasks.spawn("promises", promise_writer.run(stop.clone()));
             tasks.spawn("reads", read_index_fetcher.run(stop.clone()));
             server::spawn(&coordinator, incoming, agent_runtime_handle, &mut tasks)?;

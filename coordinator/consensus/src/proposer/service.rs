@@ -103,19 +103,18 @@ impl Service {
         Service::start_with_state(options, env, transport, SharedState::new()).await
     }
 
-    /// Like [`Service::start`], but also returns a subscription that includes the entries replayed
-    /// at startup. The subscriber then controls log compaction: an entry is kept until the
+    /// Like [`Service::start`], but also returns subscriptions that include the entries replayed
+    /// at startup. One subscriber then controls log compaction: an entry is kept until that
     /// subscriber releases it through [`RaftHandle::compaction_delay`].
-    pub async fn start_subscribed(
+    pub async fn start_subscribed<const N: usize>(
         options: Options,
         env: Arc<dyn Env>,
         transport: Arc<dyn Transport>,
-    ) -> Result<(Service, Subscription), StartError> {
+    ) -> Result<(Service, [Subscription; N]), StartError> {
         let shared_state = SharedState::new();
         shared_state.compaction_delay.block_all_compaction();
-        let (_, _, update_rx) = shared_state.subscribe();
-        let subscription = Subscription(update_rx);
-        Ok((Service::start_with_state(options, env, transport, shared_state).await?, subscription))
+        let subscriptions = [(); N].map(|()| Subscription(shared_state.subscribe().2));
+        Ok((Service::start_with_state(options, env, transport, shared_state).await?, subscriptions))
     }
 
     fn start_with_state(

@@ -37,7 +37,7 @@ pub(super) async fn start(env: Arc<dyn Env>) -> (Service, Subscription) {
         round_trip_ms: DEFAULT_ROUND_TRIP_MS,
         build: BuildInfo::CURRENT,
     };
-    let (service, updates) =
+    let (service, [updates]) =
         Service::start_subscribed(options, env, Arc::new(NoPeers)).await.unwrap();
     let initialize = Command::Cluster(ClusterCommand::Initialize {
         cluster,
