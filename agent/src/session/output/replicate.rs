@@ -347,7 +347,8 @@ fn read_unsent(
         if is_up_to_date {
             unsent_logs.up_to_date_attempts.insert(*attempt);
         }
-        if is_up_to_date && finished_attempts.contains(attempt) {
+        // After a power failure, the end of the log is unknown.
+        if is_up_to_date && finished_attempts.contains(attempt) && !logs.is_interrupted() {
             end_markers(&stream_sizes).for_each(|marker| unsent_logs.push(marker));
         }
     }
@@ -521,6 +522,20 @@ mod tests {
         let chunks = [first_round.messages, second_round.messages].into_iter().flatten().flatten();
         let sent_bytes: usize = chunks.map(|chunk| chunk.data.len()).sum();
         assert_eq!(sent_bytes as u64, (last_rank + 1) * size);
+    }
+
+    #[test]
+    fn the_replica_of_an_interrupted_log_gets_no_end() {
+        let directory = tempfile::tempdir().unwrap();
+        let paths = Paths::new(directory.path());
+        let attempt = TaskAttempt { job: JobId(8), task: 0, number: AttemptNumber(1) };
+        let log_dir = attempt.directory(&paths);
+        std::fs::create_dir_all(&log_dir).unwrap();
+        for (file, is_complete) in [("0.out", true), (".interrupted", false)] {
+            std::fs::write(log_dir.join(file), "1\n").unwrap();
+            let round = flush_and_read(&paths, &BTreeMap::new(), &[attempt], &[attempt].into());
+            assert_eq!(round.messages.iter().flatten().any(|chunk| chunk.is_end), is_complete);
+        }
     }
 
     #[test]

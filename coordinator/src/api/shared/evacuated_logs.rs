@@ -97,6 +97,15 @@ impl EvacuatedLogs {
         let cursor = &mut self.cursors[cursor_index];
         let LogSource { local_rank, stream, offset, .. } = cursor.source;
         if offset >= cursor.log.size_bytes {
+            // A gap without a length means that the end of the log may be lost.
+            if let Some(gap) = cursor.log.gaps.pop_if(|gap| gap.len == 0) {
+                return Ok(Some(AgentPayload::LogGap(LogGap {
+                    local_rank,
+                    stream,
+                    offset,
+                    ..gap
+                })));
+            }
             self.cursors.remove(cursor_index);
             return Ok(Some(AgentPayload::LogEnd(LogEnd {
                 local_rank,
@@ -154,13 +163,11 @@ impl Cursor {
         if line_count == 0 {
             return Some(0);
         }
-        let size = self.log.size_bytes;
-        let min_offset = self
-            .log
-            .gaps
-            .last()
-            .map_or(0, gap_end)
-            .max(size.saturating_sub(EVACUATED_TAIL_SCAN_BYTES_MAX));
+        // A power failure leaves gaps at the end.
+        let before = |end: u64, gap: &LogGap| if gap_end(gap) == end { gap.offset } else { end };
+        let size = self.log.gaps.iter().rfold(self.log.size_bytes, before);
+        let last_gap_end = self.log.gaps.iter().rfind(|gap| gap.offset < size).map_or(0, gap_end);
+        let min_offset = last_gap_end.max(size.saturating_sub(EVACUATED_TAIL_SCAN_BYTES_MAX));
         let mut window_bytes = LOG_READ_BYTES_MAX as u64;
         loop {
             let window_start = size.saturating_sub(window_bytes).max(min_offset);

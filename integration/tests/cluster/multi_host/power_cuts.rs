@@ -129,7 +129,10 @@ fn a_log_is_as_complete_as_its_replica_and_its_gap_is_marked() {
     let command = "for i in $(seq 9999); do echo $i; sleep 0.01; done";
     let job = submit(&hosts, &format!("retry: none\ncommand: {command}"));
     let logs = |hosts: &MultiHostCluster| hosts.yard(&["logs", &job]).run();
-    await_true("several rounds are replicated", || logs(&hosts).stdout.lines().count() > 450);
+    let replica_file = hosts.home.path(&format!("m1/coordinator/copies/{job}.0.1.0.out"));
+    await_true("several rounds are replicated", || {
+        logs(&hosts).stdout.lines().count() > 450 && replica_file.exists()
+    });
     hosts.switch_host_off(HOST);
     await_true("the node is lost", || hosts.node_details(HOST)["state"] == "Lost");
     let replica = logs(&hosts).stdout;
@@ -145,6 +148,12 @@ fn a_log_is_as_complete_as_its_replica_and_its_gap_is_marked() {
     result.assert_stderr_has(&["the node restarted"]);
     let result = hosts.yard(&["logs", &finished]).run_ok();
     assert_eq!((result.stdout, result.stderr), (numbers(1_000), String::new()));
+
+    hosts.yard(&["node", "drain", "n1", "--wait"]).run_ok();
+    hosts.yard(&["node", "rm", "n1", "--yes"]).run_ok();
+    let result = hosts.yard(&["logs", &job, "--tail", "2"]).run_ok();
+    result.assert_stderr_has(&["the node restarted"]);
+    assert_eq!(result.stdout.lines().count(), 2, "{result}");
 }
 
 #[test]

@@ -7,7 +7,7 @@
 use prost::Message;
 use std::collections::HashMap;
 use std::io::{self, Write};
-use yard_agent_base::logs::{AttemptLogs, LogPiece, LogStreamReader};
+use yard_agent_base::logs::{AttemptLogs, INTERRUPTED_REASON, LogPiece, LogStreamReader};
 use yard_agent_base::task_files::FINDINGS_FILE;
 use yard_common::limits::LOG_READ_BYTES_MAX;
 use yard_proto::EVACUATED_LOG_INDEX_FILE;
@@ -35,7 +35,12 @@ pub(super) fn write_archive(logs: &AttemptLogs, output: &mut dyn Write) -> io::R
     let mut reader_by_content: HashMap<ContentId, &LogStreamReader> = HashMap::new();
     for (name, reader) in &readers {
         let mut hasher = ContentHasher::default();
-        let (size_bytes, gaps) = copy_stream(reader, &mut hasher)?;
+        let (size_bytes, mut gaps) = copy_stream(reader, &mut hasher)?;
+        // A gap without a length marks an unknown end. The streams of ranks are named by number.
+        if logs.is_interrupted() && name.starts_with(|first: char| first.is_ascii_digit()) {
+            let reason = INTERRUPTED_REASON.into();
+            gaps.push(LogGap { offset: size_bytes, reason, ..LogGap::default() });
+        }
         let content_id = hasher.finish();
         entries.push(file_entry(name, content_id));
         reader_by_content.insert(content_id, reader);
