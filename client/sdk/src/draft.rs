@@ -14,6 +14,7 @@ use crate::local_time::WrittenTime;
 use crate::submit_context::SubmitContext;
 use flags::{apply_flags, split_name_and_value};
 use in_place::InPlaceScript;
+pub(crate) use in_place::shell_script_in;
 use inherit::InheritedVariables;
 use std::borrow::Cow;
 use std::path::{Path, PathBuf};

@@ -3,7 +3,7 @@
 use crate::members::{ReplicatedCluster, coordinator_process_name};
 use crate::world::{Cluster, SMALL_JOB, await_true};
 use std::fs;
-use std::os::unix::fs::symlink;
+use std::os::unix::fs::{PermissionsExt, symlink};
 use std::process::Command;
 
 /// Writes files into the directory that jobs are submitted from.
@@ -266,7 +266,8 @@ fn a_script_in_the_upload_finds_its_neighbors() {
 #[test]
 fn a_retry_with_other_code_runs_its_version_of_the_script() {
     let cluster = Cluster::start(1);
-    let files = [("a/go.sh", "#!/bin/sh\necho a"), ("b/go.sh", "#!/bin/sh\necho b"), ("c/x", "")];
+    let files =
+        [("a/go.sh", "#!/bin/sh\necho a"), ("b/go.sh", "#!/bin/sh\r\necho b\r\n"), ("c/x", "")];
     write_files(&cluster, &files);
     assert_eq!(run_job(&cluster, &["a/go.sh", "--code", "a"]), "a\n");
     // Code without the script runs the submitted one.
@@ -275,6 +276,18 @@ fn a_retry_with_other_code_runs_its_version_of_the_script() {
         cluster.yard(&["wait", "last"]).run_ok();
         assert_eq!(cluster.yard(&["logs", "last"]).run_ok().stdout, expected);
     }
+}
+
+#[test]
+fn a_script_in_the_upload_gets_the_shared_directory_that_it_mentions_as_root() {
+    let directory = tempfile::tempdir().unwrap();
+    fs::set_permissions(&directory, fs::Permissions::from_mode(0o1777)).unwrap();
+    let settings = format!("shared_dir = {:?}\n", directory.path());
+    let hosts = crate::multi_host::hosts::MultiHostCluster::start_with_settings(1, &settings);
+    let script = "print -d $ENV{YARD_SHARED_TEMP}, \" @ARGV\\n\";";
+    fs::write(hosts.home.work_dir().join("a.pl"), script).unwrap();
+    let args = [&["run", "a.pl", "--code", "."][..], &SMALL_JOB, &["--", "x y"]].concat();
+    assert_eq!(hosts.yard(&args).run_ok().stdout, "1 x y\n");
 }
 
 #[test]

@@ -3,13 +3,20 @@
 
 use super::{PreparedJob, UncheckedJob, display_file_name};
 use crate::code::GeneratedFiles;
+use crate::input;
 use std::borrow::Cow;
 use std::path::{Path, PathBuf};
+use yard_common::limits::JOB_FILE_BYTES_MAX;
 use yard_common::spec::interpreter::{Interpreter, ShellOutline, normalize_script};
 use yard_common::spec::run::{Command, DEFAULT_SHELL};
 use yard_common::spec::search::Pass;
-use yard_common::spec::{Draft, JobSpec};
+use yard_common::spec::{Draft, JobSpec, split_shell_words};
 use yard_present::text::shell_quote;
+
+/// The text before and after the path of a shell script, at the start of the command that runs it.
+const SHELL_COMMAND_START: [&str; 2] = ["if [ -f \"$YARD_CODE_DIR\"/", " ]; then "];
+/// A job has these variables only if its command mentions one of them.
+const SHARED_TEMP_VARIABLES: [&str; 2] = ["YARD_SHARED_TEMP", "AZ_BATCHAI_SHARED_JOB_TEMP"];
 
 /// A script that runs from the job's copy of its code.
 #[derive(Clone, Debug)]
@@ -62,24 +69,43 @@ impl InPlaceScript {
         let origin = "script";
         let mut interpreter = self.written_spec.shell_command();
         interpreter.pop();
+        let quoted_path = shell_quote(&self.path);
+        let path = format!("\"$YARD_CODE_DIR\"/{quoted_path}");
+        let words: Vec<String> = interpreter.iter().copied().map(shell_quote).collect();
+        let exec = format!("exec {} {path} \"$@\"", words.join(" "));
         if !self.is_shell_script {
-            let path = format!("${{YARD_CODE_DIR}}/{}", self.path);
             draft.set_words("shell", &DEFAULT_SHELL, origin);
+            let mention = SHARED_TEMP_VARIABLES.iter().find(|name| self.text.contains(**name));
+            // The arguments of a Python script may have placeholders, which need a list.
+            if let Some(name) = mention.filter(|_| !self.path.ends_with(".py")) {
+                return draft.set_text("command", &format!(": ${{{name}-}}; {exec}"), origin);
+            }
+            let path = format!("${{YARD_CODE_DIR}}/{}", self.path);
             return draft.set_words("command", &[&interpreter[..], &[&path]].concat(), origin);
         }
-        let path = format!("\"$YARD_CODE_DIR\"/{}", shell_quote(&self.path));
         let start = if self.written_spec.stops_at_failure(&self.text) {
             // Only the job's own shell stops at a failure, and reports its line.
             format!("BASH_ARGV0={path}; . {path}; exit")
         } else {
-            let words: Vec<String> = interpreter.into_iter().map(shell_quote).collect();
-            format!("exec {} {path} \"$@\"", words.join(" "))
+            exec
         };
         // The text follows, because the cluster searches it for traps, variables and MPI options.
         // It runs only if a retry has uploaded code without the file.
-        let command = format!("if [ -f {path} ]; then {start}; fi\n{}", self.text);
+        let [before, after] = SHELL_COMMAND_START;
+        let command = format!("{before}{quoted_path}{after}{start}; fi\n{}", self.text);
         draft.set_text("command", &command, origin);
     }
+}
+
+/// The path and the content to upload for a job's shell script, if other code in `root` has it.
+pub(crate) fn shell_script_in(root: &Path, spec: &JobSpec) -> Option<(PathBuf, Vec<u8>)> {
+    let Some(Command::Shell(command)) = &spec.command else { return None };
+    let [before, after] = SHELL_COMMAND_START;
+    let (quoted_path, _) = command.as_str().strip_prefix(before)?.split_once(after)?;
+    let file = root.join(split_shell_words(quoted_path)?.pop()?).canonicalize().ok()?;
+    let text = input::decode_text(&input::read(&file, JOB_FILE_BYTES_MAX).ok()?, "").ok()?;
+    let path = file.strip_prefix(root.canonicalize().ok()?).ok()?;
+    Some((path.into(), normalize_script(&text).as_bytes().into()))
 }
 
 /// Whether the job has arguments that the script does not read. As a command, a single line gets

@@ -6,7 +6,7 @@
 use super::{RetryOptions, format_ranges};
 use crate::cluster::Cluster;
 use crate::code::{self, CodeBundle, GeneratedFiles};
-use crate::draft::{ATTACHMENT_DIRECTORY, ROWS_DIRECTORY, read_attachments};
+use crate::draft::{ATTACHMENT_DIRECTORY, ROWS_DIRECTORY, read_attachments, shell_script_in};
 use crate::error::{Error, ErrorKind};
 use crate::files::RemoteFiles;
 use std::path::{Path, PathBuf};
@@ -58,6 +58,7 @@ pub(super) async fn replacement(
         if !root.join(ATTACHMENT_DIRECTORY).exists() {
             keep_attachments(cluster, job_id, downloaded.path(), &mut attachments).await?;
         }
+        attachments.extend(shell_script_in(root, &spec));
         scan_directory(cluster, &spec, root, &attachments)?
     } else {
         download(cluster, job_id, /* path */ "", downloaded.path()).await?;
