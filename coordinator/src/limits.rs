@@ -18,6 +18,8 @@ pub const UNREACHABLE_NODES_LISTED_MAX: usize = 100;
 /// Nodes that one request for resource usage samples covers. Also the number of nodes that are
 /// asked concurrently about outputs that have no copy.
 pub const QUERIED_NODES_MAX: usize = 256;
+/// Nodes that are asked for a Python environment that another node cannot install.
+pub const PACKAGE_SOURCES_MAX: usize = 32;
 /// Jobs that one request for resource usage samples may name.
 pub const SAMPLE_JOBS_MAX: usize = 1_000;
 /// Total bytes of the arguments of a `yard exec` command. [`EXEC_ARGUMENTS_MAX`] limits their

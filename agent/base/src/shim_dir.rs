@@ -27,8 +27,8 @@ pub const METRICS_SOCKET: &str = "metrics";
 pub const STEP_SOCKET: &str = "step.sock";
 /// The socket on which the agent pulls the images of job steps for the shim.
 pub const STEP_IMAGE_SOCKET: &str = "step-image.sock";
-/// The socket on which the agent exchanges the pins of the job's Python packages.
-pub const PACKAGE_PINS_SOCKET: &str = "pins.sock";
+/// The socket on which the agent serves the installer of the job's Python packages.
+pub const PACKAGES_SOCKET: &str = "packages.sock";
 /// The directory with the attempt's own layer of its Python environment.
 pub const PYTHON_OVERLAY_DIR: &str = "python";
 /// The directory with programs that fail in place of those of a missing virtual environment.

@@ -22,7 +22,7 @@ mod inputs;
 mod interrupted_checkpoint;
 mod mounts;
 mod outputs;
-mod package_pins;
+mod packages;
 pub(crate) mod prefetch;
 mod progress;
 mod run;
@@ -67,7 +67,7 @@ pub(crate) static STAGES: &[&dyn Stage] = &[
     &mounts::MountsStage,
     &image::ImageStage,
     &code::CodeStage,
-    &package_pins::PackagePinsStage,
+    &packages::PackagesStage,
     &inputs::InputsStage,
     &batch::BatchStage,
     &step_images::StepImageStage,

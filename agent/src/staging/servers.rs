@@ -1,7 +1,7 @@
 //! Servers that the agent runs for one assignment, each on a Unix socket in the shim's directory.
 //! A client connects once per request. A restarted agent starts the servers again.
 
-use super::{StageContext, StageFuture, StagedAssignment, package_pins, step_images};
+use super::{StageContext, StageFuture, StagedAssignment, packages, step_images};
 use crate::driver::StartFailure;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -87,7 +87,7 @@ impl Service {
 /// Starts a server for each socket that an earlier agent process has left.
 pub(super) fn adopt(context: &Arc<StageContext>) {
     for entry in fs::read_dir(context.paths.shim_dirs_root()).into_iter().flatten().flatten() {
-        for service in [step_images::SERVICE, package_pins::SERVICE] {
+        for service in [step_images::SERVICE, packages::SERVICE] {
             if entry.path().join(service.socket).exists()
                 && let Some(id) = entry.file_name().to_str().and_then(parse_assignment_tag)
                 && let Err(StartFailure { reason, .. }) =

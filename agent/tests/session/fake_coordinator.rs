@@ -663,6 +663,15 @@ impl AgentService for FakeCoordinator {
         Err(Status::unimplemented("no test has packages"))
     }
 
+    type FetchPackagesStream = Self::FetchTreeStream;
+
+    async fn fetch_packages(
+        &self,
+        _: Request<yard_proto::internal::FetchPackagesRequest>,
+    ) -> Result<Response<Self::FetchPackagesStream>, Status> {
+        Err(Status::unimplemented("no test has packages"))
+    }
+
     type FetchUvStream = Self::FetchTreeStream;
 
     async fn fetch_uv(

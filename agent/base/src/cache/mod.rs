@@ -128,6 +128,17 @@ pub fn unverified_entries(paths: &Paths) -> Vec<PathBuf> {
     libraries.chain(downloads.filter(|path| path.symlink_metadata().is_ok())).collect()
 }
 
+/// The complete entry of an account's package cache that has the key `name`, or contains a file
+/// with that name.
+pub fn find_packages(paths: &Paths, uid: u32, name: &str) -> Option<PathBuf> {
+    let directory = paths.cache().join(CacheKind::Packages.name()).join(uid.to_string());
+    let mut entries = own_entries(&directory, CACHE_ENTRIES).filter(|_| is_entry_key(name));
+    entries.find(|entry| {
+        let has = |file: &str| entry.join(file).symlink_metadata().is_ok();
+        !entry.is_symlink() && has(COMPLETE_MARKER) && (entry.ends_with(name) || has(name))
+    })
+}
+
 /// Creates an account's cache directory, which only that account can write to.
 pub fn create_account_directory(
     paths: &Paths,

@@ -1,10 +1,11 @@
 //! How the processes of a job enter the Python environment that was prepared for it.
 
+use serde::{Deserialize, Serialize};
 use std::path::PathBuf;
 
 /// The settings that activate a job's prepared Python environment. They come from a process of the
 /// job's user, so they are as untrusted as the job's `env`.
-#[derive(Debug, Default, PartialEq, Eq)]
+#[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Activation {
     /// The directory of the environment.
     pub directory: PathBuf,
@@ -33,28 +34,11 @@ impl Activation {
 
     /// Serializes the activation as the line that `yard python-packages` reports to the shim.
     pub(crate) fn to_line(&self) -> String {
-        serde_json::json!([
-            self.is_conda,
-            self.path_entries,
-            self.variables,
-            self.warnings,
-            self.packages
-        ])
-        .to_string()
+        serde_json::json!(self).to_string()
     }
 
     /// Parses the reported line for the environment in `directory`.
     pub fn from_line(directory: PathBuf, line: &str) -> Option<Activation> {
-        let (is_conda, path_entries, variables, warnings, packages) =
-            serde_json::from_str(line).ok()?;
-        Some(Activation {
-            directory,
-            copied_from: None,
-            is_conda,
-            path_entries,
-            variables,
-            warnings,
-            packages,
-        })
+        Some(Activation { directory, copied_from: None, ..serde_json::from_str(line).ok()? })
     }
 }

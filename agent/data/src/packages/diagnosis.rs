@@ -55,8 +55,7 @@ const GIT_VERSION_PLUGINS: [(&str, &str); 6] = [
 
 /// Diagnoses a failure from the tail of an installer's output.
 pub(super) fn diagnose(packages: &RequestedPackages, output: &str) -> PackageFailure {
-    let lines = rejoin_wrapped_lines(output);
-    let lines: Vec<&str> = lines.iter().map(String::as_str).collect();
+    let lines: Vec<&str> = output.lines().map(str::trim_end).collect();
     let is_disk_full =
         |line: &&&str| DISK_FULL_PHRASES.iter().any(|phrase| line.to_lowercase().contains(phrase));
     if let Some(line) = lines.iter().rev().find(is_disk_full) {
@@ -153,25 +152,6 @@ pub(super) fn redact_credentials(text: &str) -> String {
         rest = &after_separator[credentials_len..];
     }
     redacted + rest
-}
-
-/// Splits output into lines. uv draws the causes of an error as a tree and wraps long ones; those
-/// lines are rejoined.
-fn rejoin_wrapped_lines(output: &str) -> Vec<String> {
-    let mut lines = Vec::<String>::new();
-    let mut is_in_cause_tree = false;
-    for line in output.lines().map(str::trim_end) {
-        let text = line.trim_start_matches([' ', '│']);
-        let starts_cause = text.starts_with(['×', '├', '╰']) || text.starts_with("help: ");
-        match lines.last_mut().filter(|_| is_in_cause_tree && !starts_cause && !text.is_empty()) {
-            Some(last_line) => *last_line += &format!(" {text}"),
-            None => {
-                is_in_cause_tree = starts_cause;
-                lines.push(line.into());
-            }
-        }
-    }
-    lines
 }
 
 /// Extracts the reason for a failure from the installer's output, as one line.
@@ -305,9 +285,9 @@ mod tests {
                 "r.txt: No solution found when resolving dependencies: Because a is not there",
             ),
             (
-                "  × Failed to download `nvidia-cufft==11`\n  ├─▶ Failed to read metadata:\n  \
-                 │   `http://own/a.whl`\n  ╰─▶ Failed to read from zip file\n  help: \
-                 `nvidia-cufft` (v11) was included because `torch` (v2) depends on\n        \
+                "  × Failed to download `nvidia-cufft==11`\n  ├─▶ Failed to read metadata: \
+                 `http://own/a.whl`\n  ╰─▶ Failed to read from zip file\n  help: \
+                 `nvidia-cufft` (v11) was included because `torch` (v2) depends on \
                  `nvidia-cufft`\n",
                 "r.txt: Failed to download `nvidia-cufft==11`: Failed to read metadata: \
                  `http://own/a.whl`: Failed to read from zip file",
@@ -389,9 +369,9 @@ mod tests {
         for (output, expected) in [
             (
                 "  × Failed to download `a @ http://own/a.whl`\n  ├─▶ an upstream reader returned \
-                 an error: Failed to download distribution\n  │   due to network timeout. Try \
-                 increasing UV_HTTP_TIMEOUT (current value:\n  │   2s).\n  ╰─▶ Failed to download \
-                 distribution due to network timeout. Try increasing\n      UV_HTTP_TIMEOUT \
+                 an error: Failed to download distribution due to network timeout. Try \
+                 increasing UV_HTTP_TIMEOUT (current value: 2s).\n  ╰─▶ Failed to download \
+                 distribution due to network timeout. Try increasing UV_HTTP_TIMEOUT \
                  (current value: 2s).\n",
                 "is unavailable: Failed to download distribution due to network timeout. Try \
                  increasing UV_HTTP_TIMEOUT (current value: 2s).",

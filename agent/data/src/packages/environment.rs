@@ -1,4 +1,5 @@
-//! Finds the cached environment that has a job's dependencies, or creates it.
+//! Finds the cached environment that has a job's dependencies, or creates it. If its packages are
+//! unavailable, another node's environment is copied.
 //!
 //! A *local project* is a Python project in the job's code. It is installed in the job's own
 //! *overlay*, on top of the cached environment.
@@ -8,15 +9,17 @@
 //! requirements of its projects. If the job's projects have different requirements, those
 //! requirements are hashed into a new key, which is tried next.
 
-use super::installer::{InstallDirs, Installer};
+use super::cluster::{Pins, copy_entry};
+use super::installer::Installer;
 use super::overlay::{self, LocalProject, Overlay};
-use super::pins::Pins;
 use super::request::DependencyFormat;
 use super::snapshot::CodeSnapshot;
-use super::{ENVIRONMENT_DIRECTORY, EnvironmentRequest, PackageFailure, conda};
-use minicbor::{Decode, Encode};
-use std::fs;
+use super::{
+    ENVIRONMENT_DIRECTORY, EnvironmentRequest, FailureCause, PackageFailure, conda, private,
+};
+use serde::{Deserialize, Serialize};
 use std::path::{Path, PathBuf};
+use std::{fs, io};
 use yard_agent_base::cache::{LockedEntry, ResponseWriter, compute_key};
 
 /// The name of the file with the [`EnvironmentRecord`], in the cache entry of an environment.
@@ -33,8 +36,6 @@ pub(super) struct EnvironmentBuilder<'a> {
     /// Installs `python.preinstall`.
     pub(super) preinstaller: Option<Installer<'a>>,
     pub(super) overlay: &'a Overlay<'a>,
-    /// The cache entry with the installers' downloads.
-    pub(super) downloads: &'a Path,
     /// The versions that the environment must have; `None` if the job has no pins yet.
     pub(super) pins: Option<&'a Pins>,
 }
@@ -49,23 +50,22 @@ pub(super) struct ReadyEnvironment {
 }
 
 /// The metadata that is stored with a cached environment, for later jobs.
-#[derive(Default, Encode, Decode)]
+#[derive(Default, Serialize, Deserialize)]
 struct EnvironmentRecord {
     /// The local projects that the installer selected.
-    #[n(0)]
     projects: Vec<LocalProject>,
     /// A fingerprint of the requirements that these projects had when the environment was created.
-    #[n(1)]
     requirements_fingerprint: String,
-    #[n(2)]
     warnings: Vec<String>,
-    #[n(3)]
     pins: Pins,
+    /// The directory of the environment.
+    directory: PathBuf,
 }
 
 /// The state that one job keeps while it tries different cache keys.
 struct BuildState<'a> {
     cache: &'a Path,
+    first_key: String,
     /// The state of the job's files before any local project is built; `None` until it is first
     /// needed.
     snapshot: Option<CodeSnapshot>,
@@ -80,8 +80,13 @@ impl EnvironmentBuilder<'_> {
         response: &mut ResponseWriter,
     ) -> Result<ReadyEnvironment, PackageFailure> {
         let cache = Path::new(&self.request.cache_directory);
-        let mut state = BuildState { cache, snapshot: None, warnings: Vec::new() };
-        let mut cache_key = self.first_cache_key();
+        let mut state = BuildState {
+            cache,
+            first_key: self.first_cache_key(),
+            snapshot: None,
+            warnings: Vec::new(),
+        };
+        let mut cache_key = state.first_key.clone();
         let mut try_count = 0;
         loop {
             try_count += 1;
@@ -99,13 +104,14 @@ impl EnvironmentBuilder<'_> {
                 // projects. The key was reported to the shim, so the entry cannot be evicted.
                 drop(entry);
                 let record = EnvironmentRecord::read(&entry_path)?;
-                let job_fingerprint =
-                    self.fill_overlay(&mut state, &entry_path, &record.projects)?;
+                let job_fingerprint = self.fill_overlay(&mut state, &entry_path, &record)?;
                 (record, job_fingerprint)
             } else {
-                let record = self.create_in_entry(&mut state, &entry)?;
-                let job_fingerprint = record.requirements_fingerprint.clone();
-                (record, job_fingerprint)
+                let pinned_name = self.pins.map(|pins| pins.extend_key(&state.first_key));
+                let name = pinned_name.as_ref().unwrap_or(&cache_key);
+                // A copy may be for other projects, which the final key would not notice.
+                let source = Some(name.as_str()).filter(|_| try_count <= NON_FINAL_KEYS_MAX);
+                self.create_in_entry(&mut state, &entry, source)?
             };
             let is_current = job_fingerprint == record.requirements_fingerprint
                 || try_count > NON_FINAL_KEYS_MAX;
@@ -113,8 +119,7 @@ impl EnvironmentBuilder<'_> {
                 self.pins.filter(|it| is_current && !it.has_same_versions(&record.pins))
             {
                 // An entry with this key was created with these pins.
-                let pins = Pins { inputs: String::new(), ..pins.clone() };
-                cache_key = compute_key([cache_key.as_bytes(), pins.to_text().as_bytes()]);
+                cache_key = pins.extend_key(&cache_key);
                 continue;
             } else if is_current {
                 let mut warnings = [record.warnings, state.warnings].concat();
@@ -153,56 +158,93 @@ impl EnvironmentBuilder<'_> {
 
     /// Creates an environment in `entry`. First installs all packages, including the local
     /// projects, as the installer normally would, so that extras, sources and conflicts behave as
-    /// usual. Then moves the local projects to the overlay.
+    /// usual. Then moves the local projects to the overlay, and also returns their fingerprint.
+    /// `source` is the name of the entry on other nodes.
     fn create_in_entry(
         &self,
         state: &mut BuildState<'_>,
         entry: &LockedEntry,
-    ) -> Result<EnvironmentRecord, PackageFailure> {
+        source: Option<&str>,
+    ) -> Result<(EnvironmentRecord, String), PackageFailure> {
         let to_write_failure = PackageFailure::write_error_at(entry.path());
         entry.clear().map_err(&to_write_failure)?;
         let packages = self.main_installer.packages;
         state.snapshot.get_or_insert_with(|| CodeSnapshot::take(&packages.code_directory));
         let directory = entry.path().join(ENVIRONMENT_DIRECTORY);
-        let dirs = InstallDirs { cache_entry: entry.path(), downloads: self.downloads };
-        let pins = self.pins.cloned().unwrap_or_default();
-        self.main_installer.create_environment(dirs, &pins)?;
-        let mut record = self.install(dirs, pins)?;
-        record.requirements_fingerprint =
-            self.fill_overlay(state, entry.path(), &record.projects)?;
-        let bytes = minicbor::to_vec(&record).expect("writing to memory does not fail");
-        fs::write(entry.path().join(RECORD_FILE), bytes)
+        let (mut record, is_copy) = match self.install(entry.path()) {
+            Ok(record) => (record, false),
+            Err(failure) => {
+                state.warnings.extend([self.copy_after(failure, source, entry)?]);
+                let record = EnvironmentRecord::read(entry.path())?;
+                private::relocate_scripts(&record.directory, &directory)
+                    .map_err(&to_write_failure)?;
+                (record, true)
+            }
+        };
+        let job_fingerprint = self.fill_overlay(state, entry.path(), &record)?;
+        if !is_copy {
+            record.requirements_fingerprint.clone_from(&job_fingerprint);
+        }
+        record.directory.clone_from(&directory);
+        serde_json::to_vec(&record)
+            .map_err(io::Error::other)
+            .and_then(|bytes| fs::write(entry.path().join(RECORD_FILE), bytes))
+            // The keys of one environment differ between nodes, which find it by this file.
+            .and_then(|()| {
+                fs::write(entry.path().join(record.pins.extend_key(&state.first_key)), "")
+            })
             .and_then(|()| overlay::add_bytecode_hook(&directory, &entry.path().join("bytecode")))
             .and_then(|()| entry.mark_complete())
             .map_err(&to_write_failure)?;
-        Ok(record)
+        Ok((record, job_fingerprint))
+    }
+
+    /// Fills `entry` from the entry `source` of another node, and returns a warning. Returns the
+    /// installer's `failure` if a copy is no remedy for it, or there is none.
+    fn copy_after(
+        &self,
+        failure: PackageFailure,
+        source: Option<&str>,
+        entry: &LockedEntry,
+    ) -> Result<String, PackageFailure> {
+        let Some(name) = source else { return Err(failure) };
+        // A job with pins has been installed before, so the index has lost a package since.
+        let is_lost = failure.cause == FailureCause::Job && self.pins.is_some();
+        if !is_lost && failure.cause != FailureCause::IndexUnreachable {
+            return Err(failure);
+        }
+        println!("searching the other nodes for these packages");
+        match copy_entry(Path::new(&self.request.shim_directory), name, entry) {
+            Ok(()) => Ok(format!("{}; another node's packages were copied", failure.message)),
+            Err(error) => {
+                println!("no other node has sent them: {error}");
+                Err(failure)
+            }
+        }
     }
 
     /// Installs the packages in a new environment, and removes the local projects again.
-    fn install(
-        &self,
-        dirs: InstallDirs<'_>,
-        pins: Pins,
-    ) -> Result<EnvironmentRecord, PackageFailure> {
-        let (installer, directory) =
-            (&self.main_installer, dirs.cache_entry.join(ENVIRONMENT_DIRECTORY));
+    fn install(&self, entry: &Path) -> Result<EnvironmentRecord, PackageFailure> {
+        let pins = self.pins.cloned().unwrap_or_default();
+        let (installer, directory) = (&self.main_installer, entry.join(ENVIRONMENT_DIRECTORY));
         let local_projects =
             || overlay::projects_installed_from(self.overlay.code_directory, &directory);
         let mut record = EnvironmentRecord::default();
+        installer.create_environment(entry, &pins)?;
         if installer.packages.format == DependencyFormat::UvLock {
-            installer.check_lock(dirs)?;
+            installer.check_lock(entry)?;
         }
-        let initial_packages = installer.freeze(dirs)?;
+        let initial_packages = overlay::installed_distributions(&directory);
         // A commit would conflict with the branch that the job's file names.
         let versions: Vec<String> =
             pins.pip.iter().filter(|it| !it.contains('@')).cloned().collect();
         if let Some(preinstaller) = &self.preinstaller {
-            let constraints = [installer.version_constraints(dirs)?, versions.clone()].concat();
-            record.warnings.extend(preinstaller.install(dirs, &constraints, &[])?);
+            let constraints = [installer.version_constraints(entry)?, versions.clone()].concat();
+            record.warnings.extend(preinstaller.install(entry, &constraints)?);
         }
         let (preinstalled, preinstalled_projects) =
             (overlay::installed_distributions(&directory), local_projects());
-        record.warnings.extend(installer.install(dirs, &versions, &preinstalled)?);
+        record.warnings.extend(installer.install(entry, &versions)?);
         if self.preinstaller.is_some() {
             let installed = overlay::installed_distributions(&directory);
             record.warnings.extend(replacement_warning(&preinstalled, &installed));
@@ -210,14 +252,14 @@ impl EnvironmentBuilder<'_> {
         record.projects = local_projects();
         record.projects.retain(|project| !preinstalled_projects.contains(project));
         if !record.projects.is_empty() {
-            installer.uninstall(dirs, &record.projects)?;
+            installer.uninstall(entry, &record.projects)?;
         }
-        let mut pip = installer.freeze(dirs)?;
+        let mut pip = installer.freeze(entry)?;
         let mut missing = pins.pip.iter().filter(|line| !pip.contains(line)).cloned().peekable();
         if missing.peek().is_some() {
-            installer.install_exactly(dirs, missing, /* prefix */ None)?;
+            installer.install_exactly(entry, missing, /* prefix */ None)?;
         }
-        pip.retain(|line| !initial_packages.contains(line));
+        pip.retain(|line| !initial_packages.contains(&line.replace("==", "-")));
         let (python, conda) =
             (installer.python_version().into(), conda::installed_packages(&directory));
         record.pins =
@@ -232,7 +274,7 @@ impl EnvironmentBuilder<'_> {
         &self,
         state: &mut BuildState<'_>,
         environment_entry: &Path,
-        projects: &[LocalProject],
+        EnvironmentRecord { projects, pins, .. }: &EnvironmentRecord,
     ) -> Result<String, PackageFailure> {
         let code_directory = &self.main_installer.packages.code_directory;
         let prefix = self.overlay.prefix();
@@ -251,7 +293,8 @@ impl EnvironmentBuilder<'_> {
         // result.
         let version_variables = self.main_installer.encoded_version_variables();
         let cache_key = compute_key([
-            environment_entry.as_os_str().as_encoded_bytes(),
+            pins.extend_key(&state.first_key).as_bytes(),
+            format!("{projects:?}").as_bytes(),
             &self.request.code_hash,
             &version_variables,
         ]);
@@ -259,25 +302,34 @@ impl EnvironmentBuilder<'_> {
         let entry = LockedEntry::lock(state.cache, &cache_key, on_wait)
             .map_err(PackageFailure::write_error_at(state.cache))?;
         let to_write_failure = PackageFailure::write_error_at(entry.path());
+        let environment = environment_entry.join(ENVIRONMENT_DIRECTORY);
+        let restore =
+            || CodeSnapshot::restore_build(entry.path(), code_directory, (&prefix, &environment));
         if entry.is_complete() {
-            CodeSnapshot::restore_build(entry.path(), code_directory, &prefix)
-                .and_then(|()| entry.mark_used_and_complete())
-                .map_err(to_write_failure)?;
+            restore().and_then(|()| entry.mark_used_and_complete()).map_err(to_write_failure)?;
             return Ok(self.overlay.installed_projects_fingerprint(projects));
         }
         entry.clear().map_err(&to_write_failure)?;
         let snapshot = state.snapshot.get_or_insert_with(|| CodeSnapshot::take(code_directory));
-        let dirs = InstallDirs { cache_entry: environment_entry, downloads: self.downloads };
         let lines = projects.iter().map(|project| project.requirement_line(code_directory));
         // Some Linux distributions install compiled modules in `lib64`.
         fs::create_dir(prefix.join("lib"))
             .and_then(|()| std::os::unix::fs::symlink("lib", prefix.join("lib64")))
             .map_err(PackageFailure::write_error_at(&prefix))?;
-        state.warnings.extend(self.main_installer.install_exactly(dirs, lines, Some(&prefix))?);
+        let result = self.main_installer.install_exactly(environment_entry, lines, Some(&prefix));
         fs::remove_file(prefix.join("lib64")).map_err(PackageFailure::write_error_at(&prefix))?;
-        // A build that would not work in another directory is not saved.
-        let is_saved = snapshot.save_build(&prefix, entry.path()).map_err(&to_write_failure)?;
-        if is_saved {
+        let is_saved = match result {
+            // A build that would not work in another directory is not saved.
+            Ok(warning) => {
+                state.warnings.extend(warning);
+                snapshot.save_build((&prefix, &environment), entry.path())
+            }
+            Err(failure) => {
+                self.copy_after(failure, Some(&cache_key), &entry)?;
+                restore().map(|()| true)
+            }
+        };
+        if is_saved.map_err(&to_write_failure)? {
             entry.mark_complete().map_err(&to_write_failure)?;
         }
         Ok(self.overlay.installed_projects_fingerprint(projects))
@@ -286,10 +338,8 @@ impl EnvironmentBuilder<'_> {
 
 impl EnvironmentRecord {
     fn read(entry_path: &Path) -> Result<EnvironmentRecord, PackageFailure> {
-        let bytes = fs::read(entry_path.join(RECORD_FILE)).map_err(|error| error.to_string());
-        let record =
-            bytes.and_then(|bytes| minicbor::decode(&bytes).map_err(|error| error.to_string()));
-        record.map_err(|reason| {
+        let bytes = fs::read(entry_path.join(RECORD_FILE));
+        bytes.and_then(|bytes| Ok(serde_json::from_slice(&bytes)?)).map_err(|reason| {
             let entry_path = entry_path.display();
             PackageFailure::node_error(format!(
                 "the cached environment {entry_path} is corrupt: {reason}; delete that directory"

@@ -172,6 +172,16 @@ pub(super) fn configs_for_job(settings: &PackageSettings, variables: &Variables)
     })
 }
 
+pub(super) fn is_uv_index_variable(name: &str) -> bool {
+    name.starts_with("UV_") && (name.contains("INDEX") || name == "UV_FIND_LINKS")
+}
+
+/// Whether uv has variables or configuration files that may name an index.
+pub(super) fn has_uv_indexes(variables: &Variables) -> bool {
+    variables.keys().any(|name| is_uv_index_variable(name))
+        || uv_config_files(&home_directory(variables)).iter().any(|path| path.exists())
+}
+
 pub(super) fn home_directory(variables: &Variables) -> PathBuf {
     variables.get("HOME").map(PathBuf::from).unwrap_or_default()
 }
@@ -217,23 +227,25 @@ pub(super) fn read_config_texts(home: &Path) -> impl Iterator<Item = String> {
 fn parse_pip_conf(text: &str) -> Variables {
     let mut settings = Variables::new();
     let mut section_applies = false;
-    let mut last_key = String::new();
+    let (mut last_key, mut last_indent) = (String::new(), usize::MAX);
     for line in text.lines() {
-        let trimmed = line.trim();
+        let (trimmed, indent) = (line.trim(), line.len() - line.trim_start().len());
         if trimmed.is_empty() || trimmed.starts_with(['#', ';']) {
             continue;
         }
         if let Some(section) = trimmed.strip_prefix('[') {
             section_applies = matches!(section.trim_end_matches(']'), "global" | "install");
+            last_indent = usize::MAX;
         } else if !section_applies {
             continue;
-        } else if line.starts_with([' ', '\t']) {
-            // An indented line continues the previous value.
+        } else if indent > last_indent {
+            // A line that is indented further than its key continues the value.
             settings
                 .entry(last_key.clone())
                 .and_modify(|value| *value = format!("{value} {trimmed}"));
         } else if let Some((name, value)) = trimmed.split_once(['=', ':']) {
             last_key = name.trim().to_lowercase().replace('_', "-");
+            last_indent = indent;
             settings.insert(last_key.clone(), value.trim().into());
         }
     }
@@ -322,7 +334,7 @@ mod tests {
     fn uv_uses_the_indexes_configured_for_pip() {
         let text = "[global]\nindex_url = https://a/simple\nextra-index-url =\n  https://b\n  \
                     https://c\n\
-                    [freeze]\nexclude =\n  six\n[install]\n# none\ncert: /ca\n";
+                    [freeze]\nexclude =\n  six\n[install]\n# none\n  cert: /ca\n";
         let pip_config = parse_pip_conf(text);
         let expected = variables(&[
             ("cert", "/ca"),

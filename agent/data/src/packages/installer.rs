@@ -1,9 +1,9 @@
-//! Builds and runs the commands that install packages: uv, and conda for the conda packages of an
+//! Builds and runs the commands that install packages: uv, and conda and its pip for an
 //! environment file. These programs are the *installers*.
 
+use super::cluster::Pins;
 use super::index::{self, Variables, home_directory};
 use super::overlay::{self, LocalProject};
-use super::pins::Pins;
 use super::process::{self, ProcessOutput};
 use super::pyproject::{PYPROJECT_FILE, Project};
 use super::python::Python;
@@ -53,6 +53,8 @@ const INSTALLER_VARIABLE_PREFIXES: [&str; 6] =
 pub(super) struct Programs {
     pub(super) uv: PathBuf,
     pub(super) base: Base,
+    /// The cache entry that holds their download caches.
+    pub(super) downloads: PathBuf,
 }
 
 /// What an environment starts from.
@@ -62,7 +64,8 @@ pub(super) enum Base {
     Conda(PathBuf),
 }
 
-/// Installs one set of [`RequestedPackages`].
+/// Installs one set of [`RequestedPackages`], in the environment of a cache `entry`. That cannot be
+/// moved later, because its scripts contain the path of their Python.
 pub(super) struct Installer<'a> {
     programs: &'a Programs,
     pub(super) packages: &'a RequestedPackages,
@@ -73,22 +76,8 @@ pub(super) struct Installer<'a> {
     /// Whether the node's `packages.index` is a directory of wheels that serves as the fallback if
     /// the job's index is unreachable.
     has_wheel_fallback: bool,
-}
-
-/// The directories of an installation. An environment cannot be moved later, because its scripts
-/// contain the path of their Python.
-#[derive(Clone, Copy)]
-pub(super) struct InstallDirs<'a> {
-    /// The cache entry that holds the environment.
-    pub(super) cache_entry: &'a Path,
-    /// The cache entry that holds the installers' download caches.
-    pub(super) downloads: &'a Path,
-}
-
-impl InstallDirs<'_> {
-    fn python_path(self) -> PathBuf {
-        self.cache_entry.join(ENVIRONMENT_DIRECTORY).join("bin/python")
-    }
+    /// Whether the job or the node sets indexes that only uv reads.
+    has_uv_indexes: bool,
 }
 
 impl<'a> Installer<'a> {
@@ -98,13 +87,22 @@ impl<'a> Installer<'a> {
         request: &'a EnvironmentRequest,
         mut variables: Variables,
     ) -> Installer<'a> {
+        let has_uv_indexes = index::has_uv_indexes(&variables);
         let has_wheel_fallback =
             index::apply_node_settings(&request.settings, packages, &mut variables);
         let own_file =
             variables.get("PIP_CONFIG_FILE").map(|it| packages.working_directory.join(it));
         let pip_config = index::read_pip_config(&home_directory(&variables), own_file);
         let is_index_disabled = index::configure_uv(packages, &pip_config, &mut variables);
-        Installer { programs, packages, request, variables, is_index_disabled, has_wheel_fallback }
+        Installer {
+            programs,
+            packages,
+            request,
+            variables,
+            is_index_disabled,
+            has_wheel_fallback,
+            has_uv_indexes,
+        }
     }
 
     /// The inputs of the environment's cache key: everything that the environment depends on.
@@ -123,18 +121,21 @@ impl<'a> Installer<'a> {
         let listed_paths = path_lists.flat_map(|path_list| path_list.split_whitespace());
         let mut files: Vec<PathBuf> =
             listed_paths.map(|path| self.packages.working_directory.join(path)).collect();
+        // Other nodes may copy the environment.
+        files.push("/etc/os-release".into());
         let program_description = match &self.programs.base {
             Base::Python(python) => format!("{python:?}"),
             Base::Conda(conda) => {
                 files.extend([".condarc", ".mambarc"].map(|name| home.join(name)));
-                conda.display().to_string()
+                // Programs in a conda environment contain its path.
+                format!("{} {}", conda.display(), self.request.cache_directory)
             }
         };
         let read_text =
             |path| String::from_utf8_lossy(&fs::read(path).unwrap_or_default()).into_owned();
         let texts =
             index::read_config_texts(&home).chain(self.packages.cache_key_parts.iter().cloned());
-        let parts = [program_description]
+        let parts = [program_description, std::env::consts::ARCH.into()]
             .into_iter()
             .chain(variables)
             .chain(files.iter().map(read_text))
@@ -157,74 +158,84 @@ impl<'a> Installer<'a> {
     /// Creates the environment, with its conda packages or else with pip, as `python -m venv` does.
     pub(super) fn create_environment(
         &self,
-        dirs: InstallDirs<'_>,
+        entry: &Path,
         pins: &Pins,
     ) -> Result<(), PackageFailure> {
-        let environment = dirs.cache_entry.join(ENVIRONMENT_DIRECTORY);
+        let environment = entry.join(ENVIRONMENT_DIRECTORY);
         match &self.programs.base {
             Base::Python(python) => {
-                let mut command = self.uv_command(&["venv", "-q", "--no-project"], dirs, &[]);
+                let mut command = self.uv_command(&["venv", "-q", "--no-project"], entry);
                 command.arg("--python").arg(&python.path).arg(environment);
-                self.run(command, dirs)?;
+                self.run(command, entry)?;
                 let wheels = python.seed_wheels();
-                let mut command = self.pip_command("install", dirs, &[]);
+                let mut command = self.pip_command("install", entry);
                 // The job's constraints and indexes are meant for its own packages.
                 command.args(["-q", "--no-config", "--offline", "--no-index"]).args(&wheels);
                 remove_variables(&mut command, |name| {
                     name.starts_with("UV_") && name != "UV_CACHE_DIR"
                 });
-                if wheels.is_empty() { Ok(()) } else { self.run(command, dirs).map(drop) }
+                if wheels.is_empty() { Ok(()) } else { self.run(command, entry).map(drop) }
             }
             Base::Conda(conda) => {
-                let file = dirs.cache_entry.join("environment.yml");
+                let file = entry.join("environment.yml");
                 let text =
                     self.packages.conda.as_ref().map(|it| it.to_yaml_without_pip_list(&pins.conda));
                 fs::write(&file, text.unwrap_or_default())
                     .map_err(PackageFailure::write_error_at(&file))?;
-                let mut command = self.base_command(conda, dirs, /* installed_packages */ &[]);
+                let mut command = self.base_command(conda, entry);
                 command
                     .args(["env", "create", "--file"])
                     .arg(file)
                     .arg("--prefix")
                     .arg(environment);
-                self.run(command, dirs).map(drop)
+                self.run(command, entry).map(drop)
             }
         }
     }
 
     /// Fails if the project's `uv.lock` does not match its dependencies.
-    pub(super) fn check_lock(&self, dirs: InstallDirs<'_>) -> Result<(), PackageFailure> {
+    pub(super) fn check_lock(&self, entry: &Path) -> Result<(), PackageFailure> {
         let check = || {
-            let mut command = self.uv_command(&["lock", "--locked"], dirs, &[]);
-            command.arg("--python").arg(dirs.python_path());
+            let mut command = self.uv_command(&["lock", "--locked"], entry);
+            command.arg("--python").arg(python_path(entry));
             command
         };
         // uv also calls a lock file outdated if the node has another index than its author.
         let mut offline = check();
-        remove_variables(offline.arg("--offline"), |name| {
-            name.starts_with("UV_") && (name.contains("INDEX") || name == "UV_FIND_LINKS")
-        });
+        remove_variables(offline.arg("--offline"), index::is_uv_index_variable);
         if offline.output().is_ok_and(|output| output.status.success()) {
             return Ok(());
         }
-        self.run_install((&[], &[]), dirs, check).map(drop)
+        self.run_install((&[], &[]), entry, check).map(drop)
     }
 
-    /// Installs the requested packages, within `constraints`. `installed_packages` lists the
-    /// packages that the environment already has. May return a warning.
+    /// Installs the requested packages, within `constraints`. May return a warning.
     pub(super) fn install(
         &self,
-        dirs: InstallDirs<'_>,
+        entry: &Path,
         constraints: &[String],
-        installed_packages: &[String],
     ) -> Result<Option<String>, PackageFailure> {
         let RequestedPackages { format, requirement_lines, package_file, .. } = self.packages;
         if self.has_only_conda_packages() {
             return Ok(None);
         }
-        let make_command = || self.install_command(dirs, installed_packages);
+        // conda runs pip, which may replace a conda package that uv would keep. uv then only
+        // installs the job's projects again, since an old pip does not record their origin.
+        if *format == DependencyFormat::CondaPipList
+            && constraints.is_empty()
+            && !self.has_uv_indexes
+        {
+            self.run_install((requirement_lines, &[]), entry, || {
+                let mut pip = self.base_command(&python_path(entry), entry);
+                pip.args(["-sm", "pip", "install", "--disable-pip-version-check", "-U", "-r"]);
+                pip.arg(REQUIREMENTS_FILE);
+                pip.args(self.builds_without_isolation().then_some("--no-build-isolation"));
+                pip
+            })?;
+        }
+        let make_command = || self.install_command(entry);
         let (output, warning) =
-            self.run_install((requirement_lines, constraints), dirs, make_command)?;
+            self.run_install((requirement_lines, constraints), entry, make_command)?;
         // uv only warns about an unknown extra of a package. The job would lack its packages.
         let extra = diagnosis::unknown_extra(&output, &self.request.options.extras);
         match extra.filter(|_| *format == DependencyFormat::PackageProject) {
@@ -239,53 +250,48 @@ impl<'a> Installer<'a> {
     /// warning.
     pub(super) fn install_exactly(
         &self,
-        dirs: InstallDirs<'_>,
+        entry: &Path,
         requirements: impl Iterator<Item = String>,
         prefix: Option<&Path>,
     ) -> Result<Option<String>, PackageFailure> {
         let sources = self.packages.requirements.source_options().cloned();
         let lines: Vec<String> = sources.chain(requirements).collect();
-        let installed_packages =
-            overlay::installed_distributions(&dirs.cache_entry.join(ENVIRONMENT_DIRECTORY));
         let make_command = || {
-            let mut command = self.pip_command("install", dirs, &installed_packages);
+            let mut command = self.pip_command("install", entry);
             command.args(["--no-deps", "-r", REQUIREMENTS_FILE]);
             command.args(prefix.into_iter().flat_map(|prefix| [Path::new("--prefix"), prefix]));
             command.args(self.builds_without_isolation().then_some("--no-build-isolation"));
             command
         };
-        Ok(self.run_install((&lines, &[]), dirs, make_command)?.1)
+        Ok(self.run_install((&lines, &[]), entry, make_command)?.1)
     }
 
     pub(super) fn uninstall(
         &self,
-        dirs: InstallDirs<'_>,
+        entry: &Path,
         projects: &[LocalProject],
     ) -> Result<(), PackageFailure> {
-        let mut command = self.pip_command("uninstall", dirs, /* installed_packages */ &[]);
+        let mut command = self.pip_command("uninstall", entry);
         command.args(projects.iter().map(|project| &project.name));
-        self.run(command, dirs).map(drop)
+        self.run(command, entry).map(drop)
     }
 
     /// The installed packages that can be pinned: those from an index or a git repository.
-    pub(super) fn freeze(&self, dirs: InstallDirs<'_>) -> Result<Vec<String>, PackageFailure> {
+    pub(super) fn freeze(&self, entry: &Path) -> Result<Vec<String>, PackageFailure> {
         if self.has_only_conda_packages() && self.packages.preinstall.is_none() {
             return Ok(Vec::new());
         }
-        let mut lines = self.list(self.pip_command("freeze", dirs, &[]))?;
+        let mut lines = self.list(self.pip_command("freeze", entry))?;
         lines.retain(|line| !line.contains("://") || line.contains(" @ git+"));
         Ok(lines)
     }
 
     /// The versions that the package file allows, as lines of a constraints file.
-    pub(super) fn version_constraints(
-        &self,
-        dirs: InstallDirs<'_>,
-    ) -> Result<Vec<String>, PackageFailure> {
+    pub(super) fn version_constraints(&self, entry: &Path) -> Result<Vec<String>, PackageFailure> {
         if self.packages.format != DependencyFormat::UvLock {
             return Ok(self.packages.version_constraints.clone());
         }
-        let mut command = self.uv_command(&["export", "--frozen", "--no-hashes"], dirs, &[]);
+        let mut command = self.uv_command(&["export", "--frozen", "--no-hashes"], entry);
         command.args(self.selection_flags());
         let lines = self.list(command)?.into_iter().filter(|line| !line.contains('#'));
         Ok(lines.filter_map(|line| requirements::to_constraint(&line)).collect())
@@ -334,17 +340,14 @@ impl<'a> Installer<'a> {
             && self.packages.format != DependencyFormat::Preinstall
     }
 
-    fn install_command(&self, dirs: InstallDirs<'_>, installed_packages: &[String]) -> Command {
+    fn install_command(&self, entry: &Path) -> Command {
         let RequestedPackages { format, package_file, working_directory, .. } = self.packages;
         let mut command = if *format == DependencyFormat::UvLock {
-            let mut sync =
-                self.uv_command(&["sync", "--frozen", "--inexact"], dirs, installed_packages);
-            sync.arg("--python").arg(dirs.python_path());
+            let mut sync = self.uv_command(&["sync", "--frozen", "--inexact"], entry);
+            sync.arg("--python").arg(python_path(entry));
             sync
         } else {
-            let mut install = self.pip_command("install", dirs, installed_packages);
-            install.args(["-c", CONSTRAINTS_FILE]);
-            install
+            self.pip_command("install", entry)
         };
         let extras = self.request.options.extras.join(",");
         let project = if extras.is_empty() { ".".into() } else { format!(".[{extras}]") };
@@ -372,36 +375,20 @@ impl<'a> Installer<'a> {
         command
     }
 
-    fn pip_command(
-        &self,
-        subcommand: &str,
-        dirs: InstallDirs<'_>,
-        installed: &[String],
-    ) -> Command {
-        let mut command = self.uv_command(&["pip", subcommand, "--python"], dirs, installed);
-        command.arg(dirs.python_path());
+    fn pip_command(&self, subcommand: &str, entry: &Path) -> Command {
+        let mut command = self.uv_command(&["pip", subcommand, "--python"], entry);
+        command.arg(python_path(entry));
         command
     }
 
-    fn uv_command(
-        &self,
-        arguments: &[&str],
-        dirs: InstallDirs<'_>,
-        installed: &[String],
-    ) -> Command {
-        let mut command = self.base_command(&self.programs.uv, dirs, installed);
+    fn uv_command(&self, arguments: &[&str], entry: &Path) -> Command {
+        let mut command = self.base_command(&self.programs.uv, entry);
         command.args(arguments);
         command
     }
 
-    /// Builds a command with the environment variables of an installation. `installed_packages`
-    /// lists the packages that the environment already has.
-    fn base_command(
-        &self,
-        program: &Path,
-        dirs: InstallDirs<'_>,
-        installed_packages: &[String],
-    ) -> Command {
+    /// Builds a command with the environment variables of an installation.
+    fn base_command(&self, program: &Path, entry: &Path) -> Command {
         let mut command = Command::new(program);
         command.current_dir(&self.packages.working_directory).envs(&self.variables);
         // Installers reuse cached wheels regardless of how those were built. So the name of the
@@ -409,15 +396,16 @@ impl<'a> Installer<'a> {
         // builds can import.
         let build_inputs = self.variables.iter().filter(|(name, _)| is_build_variable(name));
         let build_inputs = build_inputs.map(|(name, value)| format!("{name}={value}"));
-        let importable_packages =
-            installed_packages.iter().filter(|_| self.builds_without_isolation()).cloned();
+        let environment = entry.join(ENVIRONMENT_DIRECTORY);
+        let installed_packages = overlay::installed_distributions(&environment).into_iter();
+        let importable_packages = installed_packages.filter(|_| self.builds_without_isolation());
         let build_inputs: Vec<String> = build_inputs.chain(importable_packages).collect();
         let cache_suffix = if build_inputs.is_empty() {
             String::new()
         } else {
             format!("-{}", compute_key(build_inputs.iter().map(String::as_bytes)))
         };
-        let download_path = |name: &str| dirs.downloads.join(name).to_string_lossy().into_owned();
+        let download_path = |name: &str| self.programs.downloads.join(name).display().to_string();
         let defaults = [
             ("UV_CACHE_DIR", download_path(&format!("uv{cache_suffix}"))),
             ("CONDA_PKGS_DIRS", download_path("conda")),
@@ -425,7 +413,9 @@ impl<'a> Installer<'a> {
             ("CONDA_ALWAYS_YES", "true".into()),
             ("MAMBA_ALWAYS_YES", "true".into()),
             ("CONDA_REGISTER_ENVS", "false".into()),
+            ("PIP_CACHE_DIR", download_path(&format!("pip{cache_suffix}"))),
             ("UV_NO_PROGRESS", "1".into()),
+            ("UV_NO_WRAP", "1".into()),
             ("NO_COLOR", "1".into()),
         ];
         command.envs(defaults.into_iter().filter(|(name, _)| !self.variables.contains_key(*name)));
@@ -434,7 +424,6 @@ impl<'a> Installer<'a> {
         let link_mode =
             self.variables.get("UV_LINK_MODE").filter(|link_mode| *link_mode != "symlink");
         command.env("UV_LINK_MODE", link_mode.map_or("hardlink", String::as_str));
-        let environment = dirs.cache_entry.join(ENVIRONMENT_DIRECTORY);
         command.env("UV_PROJECT_ENVIRONMENT", &environment).env("UV_PYTHON_DOWNLOADS", "never");
         for name in REMOVED_VARIABLES {
             command.env_remove(name);
@@ -451,7 +440,7 @@ impl<'a> Installer<'a> {
     fn run_install(
         &self,
         (lines, constraints): (&[String], &[String]),
-        dirs: InstallDirs<'_>,
+        entry: &Path,
         make_command: impl Fn() -> Command,
     ) -> Result<(String, Option<String>), PackageFailure> {
         let files = [(REQUIREMENTS_FILE, lines), (CONSTRAINTS_FILE, constraints)];
@@ -463,7 +452,10 @@ impl<'a> Installer<'a> {
         let run = |is_index_disabled: bool| {
             let mut command = make_command();
             command.args(is_index_disabled.then_some("--no-index"));
-            self.run(command, dirs)
+            if !constraints.is_empty() && self.packages.format != DependencyFormat::UvLock {
+                command.args(["-c", CONSTRAINTS_FILE]);
+            }
+            self.run(command, entry)
         };
         let result = match run(self.is_index_disabled) {
             // The node may have no network, so retry with only the directory of wheels in its
@@ -485,9 +477,9 @@ impl<'a> Installer<'a> {
     }
 
     /// Runs a command, and returns the tail of its output.
-    fn run(&self, command: Command, dirs: InstallDirs<'_>) -> Result<String, PackageFailure> {
+    fn run(&self, command: Command, entry: &Path) -> Result<String, PackageFailure> {
         let ProcessOutput { status, output_tail: output } =
-            process::run(command, dirs.cache_entry, &self.request.node)?;
+            process::run(command, entry, &self.request.node)?;
         if status.success() {
             return Ok(output);
         }
@@ -512,6 +504,10 @@ impl<'a> Installer<'a> {
         }
         Err(failure)
     }
+}
+
+fn python_path(entry: &Path) -> PathBuf {
+    entry.join(ENVIRONMENT_DIRECTORY).join("bin/python")
 }
 
 /// Removes the matching variables from those that a command was given.

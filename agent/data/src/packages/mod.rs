@@ -8,7 +8,7 @@
 //! - `request` finds what the job's package list depends on, with `requirements`, `pyproject`,
 //!   `conda` and `text_file`. `local` fingerprints packages that come from files.
 //! - `python` selects the interpreter, and `index` where packages come from.
-//! - `pins` makes all environments of a job have the same versions.
+//! - `cluster` gives all environments of a job the same versions, and copies other nodes' ones.
 //! - `environment` finds or creates the cached environment, and `overlay` holds the job's projects.
 //! - `snapshot` saves an overlay for the next job with the same code.
 //! - `private` copies an environment where no overlay file system can be mounted.
@@ -21,6 +21,7 @@
 //! job's directory.
 
 mod activation;
+mod cluster;
 mod conda;
 mod diagnosis;
 mod environment;
@@ -29,7 +30,6 @@ mod inherited;
 mod installer;
 mod local;
 mod overlay;
-mod pins;
 mod private;
 mod process;
 mod pyproject;
@@ -40,15 +40,15 @@ mod snapshot;
 mod text_file;
 
 pub use activation::Activation;
+pub use cluster::{AgentRequest, PinsReply};
 pub use inherited::InheritedVariables;
-pub use pins::PinsReply;
 
+use cluster::{Pins, exchange_pins};
 use environment::{EnvironmentBuilder, ReadyEnvironment};
 use index::Variables;
 use installer::{Base, Installer, Programs};
 use minicbor::{Decode, Encode};
 use overlay::Overlay;
-use pins::Pins;
 use python::PythonSearch;
 use request::RequestedPackages;
 use std::io;
@@ -239,7 +239,6 @@ fn prepare_environment(
             main_installer: new_installer(&packages),
             preinstaller: packages.preinstall.as_deref().map(new_installer),
             overlay: &overlay,
-            downloads: downloads.path(),
             pins,
         };
         let mut environment = builder.prepare(response)?;
@@ -271,7 +270,7 @@ fn agree_on_environment(
     mut prepare: impl FnMut(Option<&Pins>) -> Result<ReadyEnvironment, PackageFailure>,
 ) -> Result<ReadyEnvironment, PackageFailure> {
     let shim_dir = Path::new(&request.shim_directory);
-    let reply = pins::exchange(shim_dir, /* proposal */ None)?;
+    let reply = exchange_pins(shim_dir, /* proposal */ None)?;
     if let Some(pins) = Pins::from_text(&reply.pinned) {
         return prepare(Some(&pins));
     }
@@ -286,7 +285,7 @@ fn agree_on_environment(
     let environment = prepare(inherited.as_ref())?;
     let proposal =
         Pins { inputs: inputs(environment.has_local_projects), ..environment.pins.clone() };
-    match Pins::from_text(&pins::exchange(shim_dir, Some(&proposal))?.pinned) {
+    match Pins::from_text(&exchange_pins(shim_dir, Some(&proposal))?.pinned) {
         Some(pins) if !pins.has_same_versions(&proposal) => {
             println!("another node of the job has other versions; installing those");
             prepare(Some(&pins))
@@ -305,21 +304,20 @@ fn select_programs(
     let (node, search_path) = (&request.node, variables.get("PATH").map_or("", String::as_str));
     let needs_uv = packages.preinstall.is_some()
         || packages.conda.as_ref().is_none_or(|file| !file.pip_lines.is_empty());
-    let uv = uv.or((!needs_uv).then(PathBuf::new));
-    let uv =
-        uv.ok_or_else(|| PackageFailure::job_error(format!("node {node}: {NO_UV_MESSAGE}")))?;
+    let missing_uv = || PackageFailure::job_error(format!("node {node}: {NO_UV_MESSAGE}"));
+    let uv = uv.or((!needs_uv).then(PathBuf::new)).ok_or_else(missing_uv)?;
     if packages.conda.is_some() {
         let conda = CONDA_PROGRAMS.iter().find_map(|name| find_program(name, search_path));
         let conda = conda.ok_or_else(|| {
             let reason = format!("node {node} has no micromamba, mamba or conda in {search_path}");
             PackageFailure::job_error(format!("{reason}; add its directory to env.PATH"))
         })?;
-        return Ok((Programs { uv, base: Base::Conda(conda) }, None));
+        return Ok((Programs { uv, base: Base::Conda(conda), downloads: downloads.into() }, None));
     }
     let search =
         PythonSearch { packages, variables, uv: &uv, uv_cache: downloads.join("uv"), node };
     let (python, warning) = search.find(pins.map(|pins| &*pins.python))?;
-    Ok((Programs { uv, base: Base::Python(python) }, warning))
+    Ok((Programs { uv, base: Base::Python(python), downloads: downloads.into() }, warning))
 }
 
 /// Where a node has uv: in its `job_path`, or else next to `yard`.

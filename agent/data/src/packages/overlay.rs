@@ -8,7 +8,7 @@
 
 use super::pyproject::Project;
 use super::{Activation, OVERLAY_FILES, PackageFailure, local};
-use minicbor::{Decode, Encode};
+use serde::{Deserialize, Serialize};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
@@ -22,15 +22,12 @@ const REQUIREMENT_FIELDS: [&str; 4] =
     ["Name:", "Requires-Dist:", "Requires-Python:", "Provides-Extra:"];
 
 /// A project that is installed from a directory of the job's code.
-#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct LocalProject {
     /// The project's directory, relative to the code directory.
-    #[n(0)]
     pub(super) path: String,
     /// The name of its distribution.
-    #[n(1)]
     pub(super) name: String,
-    #[n(2)]
     pub(super) is_editable: bool,
 }
 

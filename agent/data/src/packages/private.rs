@@ -5,33 +5,34 @@ use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::symlink;
 use std::path::Path;
+use walkdir::WalkDir;
 
 /// Adds the files of `environment` to `private`, and keeps those that are there.
 pub(super) fn copy_environment(environment: &Path, private: &Path) -> io::Result<()> {
-    let mut pending = vec![(environment.to_path_buf(), private.to_path_buf())];
-    while let Some((source, target)) = pending.pop() {
-        fs::create_dir_all(&target)?;
-        for entry in fs::read_dir(source)? {
-            let entry = entry?;
-            let (source, metadata) = (entry.path(), entry.metadata()?);
-            let target = target.join(entry.file_name());
-            if metadata.is_dir() {
-                pending.push((source, target));
-            } else if target.symlink_metadata().is_ok() {
-                continue;
-            } else if metadata.is_symlink() {
-                symlink(fs::read_link(source)?, target)?;
-            } else {
-                // The job could write through a hard link.
-                fs::copy(source, &target)?;
-                // Cached bytecode is valid only for a source of the same age.
-                File::open(target)?.set_modified(metadata.modified()?)?;
-            }
+    for entry in WalkDir::new(environment) {
+        let entry = entry?;
+        let (source, metadata) = (entry.path(), entry.metadata()?);
+        let target = private.join(source.strip_prefix(environment).map_err(io::Error::other)?);
+        if target.symlink_metadata().is_ok() {
+            continue;
+        } else if metadata.is_dir() {
+            fs::create_dir(target)?;
+        } else if metadata.is_symlink() {
+            symlink(fs::read_link(source)?, target)?;
+        } else {
+            // The job could write through a hard link.
+            fs::copy(source, &target)?;
+            // Cached bytecode is valid only for a source of the same age.
+            File::open(target)?.set_modified(metadata.modified()?)?;
         }
     }
-    // Scripts name their interpreter by its absolute path.
-    let [old, new] = [environment, private].map(Path::to_string_lossy);
-    for entry in fs::read_dir(private.join("bin"))? {
+    relocate_scripts(environment, private)
+}
+
+/// Adapts the scripts in a `copy` of an environment, which name their interpreter by its path.
+pub(super) fn relocate_scripts(environment: &Path, copy: &Path) -> io::Result<()> {
+    let [old, new] = [environment, copy].map(Path::to_string_lossy);
+    for entry in fs::read_dir(copy.join("bin"))? {
         let (path, metadata) = entry.and_then(|entry| Ok((entry.path(), entry.metadata()?)))?;
         let text = metadata.is_file().then(|| fs::read_to_string(&path).ok()).flatten();
         if let Some(text) = text.filter(|text| text.contains(&*old)) {

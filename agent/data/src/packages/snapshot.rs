@@ -2,18 +2,21 @@
 //! builds nothing. The result is the overlay (the directory that the projects are installed into),
 //! and the files that the builds wrote into the code directory.
 //!
-//! The next job has another code directory, so the old path is replaced in text files and symlinks.
+//! The next job has another code directory, and on another node perhaps another environment. So
+//! the old paths are replaced in text files and symlinks.
 
 use std::collections::BTreeMap;
 use std::fs::{self, Metadata};
 use std::io;
-use std::os::unix::fs::{MetadataExt, symlink};
+use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
+use std::time::SystemTime;
+use walkdir::WalkDir;
 use yard_agent_base::elf;
 
 /// The directories in a cache entry with the files of the code directory, and of the overlay.
 const SAVED_DIRECTORIES: [&str; 2] = ["code", "overlay"];
-/// The file in a cache entry that holds the path of the code directory in which the build ran.
+/// The file in a cache entry that has the paths of the build's code and environment, one per line.
 const ORIGIN_FILE: &str = "origin";
 /// The size limit of files in which the code directory's path is replaced.
 const RELOCATED_FILE_BYTES_MAX: u64 = 8 << 20;
@@ -21,15 +24,7 @@ const RELOCATED_FILE_BYTES_MAX: u64 = 8 << 20;
 /// The sizes and modification times of a code directory's files before any build.
 pub(super) struct CodeSnapshot {
     code_directory: PathBuf,
-    original_stamps: BTreeMap<PathBuf, FileStamp>,
-}
-
-/// The metadata by which a change to a file is detected.
-#[derive(PartialEq, Eq)]
-struct FileStamp {
-    len: u64,
-    mtime_s: i64,
-    mtime_nsec: i64,
+    original_stamps: BTreeMap<PathBuf, (u64, Option<SystemTime>)>,
 }
 
 impl CodeSnapshot {
@@ -44,7 +39,11 @@ impl CodeSnapshot {
 
     /// Copies the overlay, and the files that are new or changed since the snapshot, into a cache
     /// entry. Returns false, and saves nothing, if they would not work in another directory.
-    pub(super) fn save_build(&self, overlay: &Path, cache_entry: &Path) -> io::Result<bool> {
+    pub(super) fn save_build(
+        &self,
+        (overlay, environment): (&Path, &Path),
+        cache_entry: &Path,
+    ) -> io::Result<bool> {
         let code_directory = &self.code_directory;
         let mut built_files = list_files(code_directory);
         built_files.retain(|(path, metadata)| {
@@ -64,9 +63,10 @@ impl CodeSnapshot {
             return Ok(false);
         }
         let [saved_code, saved_overlay] = SAVED_DIRECTORIES.map(|name| cache_entry.join(name));
-        copy_files(&built_files, code_directory, &saved_code, None)?;
-        copy_files(&installed_files, overlay, &saved_overlay, None)?;
-        fs::write(cache_entry.join(ORIGIN_FILE), code_directory.as_os_str().as_encoded_bytes())?;
+        copy_files(&built_files, code_directory, &saved_code, &[])?;
+        copy_files(&installed_files, overlay, &saved_overlay, &[])?;
+        let origin = format!("{}\n{}", code_directory.display(), environment.display());
+        fs::write(cache_entry.join(ORIGIN_FILE), origin)?;
         Ok(true)
     }
 
@@ -75,52 +75,42 @@ impl CodeSnapshot {
     pub(super) fn restore_build(
         cache_entry: &Path,
         code_directory: &Path,
-        overlay: &Path,
+        (overlay, environment): (&Path, &Path),
     ) -> io::Result<()> {
-        let old_path = fs::read_to_string(cache_entry.join(ORIGIN_FILE))?;
-        let new_path = code_directory.to_string_lossy();
-        let relocation = Some((&*old_path, &*new_path));
+        let old_paths = fs::read_to_string(cache_entry.join(ORIGIN_FILE))?;
+        let new_paths = [code_directory, environment].map(|path| path.display().to_string());
+        let moves: Vec<_> = old_paths.lines().zip(new_paths).collect();
         for (name, target) in SAVED_DIRECTORIES.into_iter().zip([code_directory, overlay]) {
             let saved = cache_entry.join(name);
-            copy_files(&list_files(&saved), &saved, target, relocation)?;
+            copy_files(&list_files(&saved), &saved, target, &moves)?;
         }
         Ok(())
     }
 }
 
-fn file_stamp(metadata: &Metadata) -> FileStamp {
-    FileStamp { len: metadata.len(), mtime_s: metadata.mtime(), mtime_nsec: metadata.mtime_nsec() }
+/// The metadata by which a change to a file is detected.
+fn file_stamp(metadata: &Metadata) -> (u64, Option<SystemTime>) {
+    (metadata.len(), metadata.modified().ok())
 }
 
 /// The files and symlinks below a directory, without bytecode and without mounted volumes.
 fn list_files(root: &Path) -> Vec<(PathBuf, Metadata)> {
-    let root_device = root.metadata().map(|metadata| metadata.dev()).ok();
-    let mut entries = Vec::new();
-    let mut pending_directories = vec![root.to_path_buf()];
-    while let Some(directory) = pending_directories.pop() {
-        for entry in fs::read_dir(directory).into_iter().flatten().flatten() {
-            let Ok(metadata) = entry.metadata() else { continue };
-            if metadata.is_file() || metadata.is_symlink() {
-                entries.push((entry.path(), metadata));
-            } else if metadata.is_dir() && Some(metadata.dev()) == root_device {
-                pending_directories
-                    .extend((entry.file_name() != "__pycache__").then(|| entry.path()));
-            }
-        }
-    }
-    entries
+    let entries = WalkDir::new(root).same_file_system(true).into_iter();
+    let entries = entries.filter_entry(|entry| entry.file_name() != "__pycache__").flatten();
+    let files = entries.filter(|entry| entry.file_type().is_file() || entry.path_is_symlink());
+    files.filter_map(|entry| Some((entry.path().into(), entry.metadata().ok()?))).collect()
 }
 
-/// Copies files from below `source_root` to below `target_root`. If `relocation` is given, its old
-/// path is replaced by its new path in text files and symlinks.
+/// Copies files from below `source_root` to below `target_root`. Each old path in `moves` is
+/// replaced by the new one in text files and symlinks.
 fn copy_files(
     entries: &[(PathBuf, Metadata)],
     source_root: &Path,
     target_root: &Path,
-    relocation: Option<(&str, &str)>,
+    moves: &[(&str, String)],
 ) -> io::Result<()> {
     let relocate =
-        |text: &str| relocation.map_or(text.to_string(), |(old, new)| text.replace(old, new));
+        |text: &str| moves.iter().fold(text.to_string(), |text, (old, new)| text.replace(old, new));
     for (path, metadata) in entries {
         let target = target_root.join(path.strip_prefix(source_root).map_err(io::Error::other)?);
         target.parent().map_or(Ok(()), fs::create_dir_all)?;
@@ -131,8 +121,7 @@ fn copy_files(
             symlink(relocate(&fs::read_link(path)?.to_string_lossy()), &target)?;
             continue;
         }
-        let may_need_relocation =
-            relocation.is_some() && metadata.len() <= RELOCATED_FILE_BYTES_MAX;
+        let may_need_relocation = !moves.is_empty() && metadata.len() <= RELOCATED_FILE_BYTES_MAX;
         let text = may_need_relocation.then(|| fs::read_to_string(path).ok()).flatten();
         match text.filter(|text| !text.contains('\0')) {
             Some(text) => {
@@ -148,7 +137,7 @@ fn copy_files(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use std::os::unix::fs::PermissionsExt;
+    use std::os::unix::fs::{MetadataExt, PermissionsExt};
 
     #[test]
     fn a_build_is_restored_with_the_paths_of_the_next_job() {
@@ -165,10 +154,12 @@ mod tests {
         fs::set_permissions(path_of("1/python/bin/tool"), fs::Permissions::from_mode(0o755))
             .unwrap();
         symlink(path_of("1/code/source.py"), path_of("1/python/link")).unwrap();
-        assert!(snapshot.save_build(&path_of("1/python"), &path_of("entry")).unwrap());
+        assert!(
+            snapshot.save_build((&path_of("1/python"), "/e1".as_ref()), &path_of("entry")).unwrap()
+        );
 
-        CodeSnapshot::restore_build(&path_of("entry"), &path_of("22/code"), &path_of("22/python"))
-            .unwrap();
+        let directories = (&*path_of("22/python"), "/e2".as_ref());
+        CodeSnapshot::restore_build(&path_of("entry"), &path_of("22/code"), directories).unwrap();
         let read_text = |path: &str| fs::read_to_string(path_of(path)).unwrap();
         assert_eq!(read_text("22/python/bin/tool"), path_of("22/code").display().to_string());
         assert_eq!(path_of("22/python/bin/tool").metadata().unwrap().mode() & 0o777, 0o755);

@@ -8,7 +8,7 @@ use std::path::PathBuf;
 use yard_agent_base::cache::{self, CacheKind, create_account_directory};
 use yard_agent_base::paths::Paths;
 use yard_agent_base::prepare_error::PrepareError;
-use yard_agent_base::shim_dir::{MISSING_PYTHON_DIR, PACKAGE_PINS_SOCKET, PYTHON_OVERLAY_DIR, log};
+use yard_agent_base::shim_dir::{MISSING_PYTHON_DIR, PACKAGES_SOCKET, PYTHON_OVERLAY_DIR, log};
 use yard_agent_base::subprogram::Subprogram;
 use yard_agent_base::task_files::create_directories;
 use yard_agent_data::packages::{
@@ -38,7 +38,7 @@ impl Step for InstallPackages {
             create_directories(&directory, 0o700)?;
             sandbox.account.chown(&directory)?;
         }
-        sandbox.account.chown(&sandbox.shim_dir.join(PACKAGE_PINS_SOCKET))
+        sandbox.account.chown(&sandbox.shim_dir.join(PACKAGES_SOCKET))
     }
 
     fn build_program(&self, sandbox: &Sandbox) -> Result<Option<StepProgram>, PrepareError> {

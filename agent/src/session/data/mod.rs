@@ -23,6 +23,7 @@ mod images;
 mod log_merge;
 mod logs;
 mod output_listing;
+mod packages;
 mod probe;
 mod request_limits;
 mod retained_output;
@@ -389,6 +390,7 @@ async fn dispatch_without_input(
             file_server_exports::handle_request(session, request, replies).await
         }
         Request::Image(request) => images::handle_request(session, request, replies).await,
+        Request::Packages(request) => packages::handle_request(session, request, replies).await,
         Request::Exec(_)
         | Request::Forward(_)
         | Request::Gang(_)

@@ -16,7 +16,7 @@ mod replicate;
 
 pub(crate) use evacuate::{BatchUpload, BatchUploader};
 pub(crate) use evacuate::{
-    CopyOutcome, EvacuationState, UploadFailure, copy_outputs, describe_uncopied_data,
+    CopyOutcome, EvacuationState, Packers, UploadFailure, copy_outputs, describe_uncopied_data,
     evacuate_on_demand, upload_checkpoint_part,
 };
 pub(crate) use lost_logs::LostLogs;

@@ -13,7 +13,7 @@ mod packages;
 
 use super::code::CodeStage;
 use super::image::ImageStage;
-use super::package_pins::PackagePinsStage;
+use super::packages::PackagesStage;
 use super::run::ensure_account;
 use super::secrets::SecretsStage;
 use super::{Stage, StageContext, StagedAssignment};
@@ -155,7 +155,7 @@ impl Prefetch {
         code_result?;
         if staged.launch.package_file.is_some() {
             let install_result = packages::install(self, &staged).await;
-            PackagePinsStage.release(&staged).await;
+            PackagesStage.release(&staged).await;
             packages::clean_up(&self.context, self.id, &self.stop).await;
             install_result?;
         }

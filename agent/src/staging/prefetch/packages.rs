@@ -4,7 +4,7 @@
 use super::{Prefetch, remove_directory};
 use crate::driver::Orphans;
 use crate::limits::PREFETCH_MESSAGE_BYTES_MAX;
-use crate::staging::package_pins::PackagePinsStage;
+use crate::staging::packages::PackagesStage;
 use crate::staging::secrets::SecretsStage;
 use crate::staging::{StageContext, StagedAssignment};
 use std::process::Stdio;
@@ -30,7 +30,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 pub(super) async fn install(prefetch: &Prefetch, staged: &StagedAssignment) -> Result<(), String> {
     // The URL of a private index may refer to a secret.
     prefetch.fetch_stage(&SecretsStage, staged).await?;
-    prefetch.fetch_stage(&PackagePinsStage, staged).await?;
+    prefetch.fetch_stage(&PackagesStage, staged).await?;
     let request = Subprogram::PrefetchPackages { directory: staged.shim_dir.clone() };
     let mut command = Command::from(request.command(&staged.context.agent_executable));
     command.kill_on_drop(true);

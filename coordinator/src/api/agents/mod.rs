@@ -4,7 +4,7 @@
 mod checkpoint_source;
 mod checkpoints;
 mod input_files;
-mod package_pins;
+mod packages;
 mod programs;
 mod trees;
 
@@ -43,6 +43,7 @@ impl AgentService for Api {
     type RelayStream = crate::sessions::ResponseStream<internal::TunnelChunk>;
     type FetchTreeStream = crate::sessions::ResponseStream<internal::ContentPiece>;
     type FetchPySpyStream = crate::sessions::ResponseStream<internal::ContentPiece>;
+    type FetchPackagesStream = crate::sessions::ResponseStream<internal::ContentPiece>;
     type FetchUvStream = crate::sessions::ResponseStream<internal::ContentPiece>;
     type ReadCheckpointPartStream = crate::sessions::ResponseStream<internal::ContentPiece>;
     type ReadTreeStream = crate::sessions::ResponseStream<internal::TreePiece>;
@@ -214,6 +215,14 @@ impl AgentService for Api {
     ) -> Result<Response<internal::PinPackagesResponse>, Status> {
         let node = ApiCaller::from_request(&request).node()?;
         Ok(Response::new(self.pin_job_packages(node, request.into_inner()).await?))
+    }
+
+    async fn fetch_packages(
+        &self,
+        request: Request<internal::FetchPackagesRequest>,
+    ) -> Result<Response<Self::FetchPackagesStream>, Status> {
+        let node = ApiCaller::from_request(&request).node()?;
+        Ok(Response::new(self.relay_packages(node, request.into_inner()).await?))
     }
 
     async fn copy_logs(

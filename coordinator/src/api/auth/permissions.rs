@@ -48,6 +48,7 @@ pub(crate) const PERMISSIONS: &[(&str, Permission)] = &[
     ("/yard.internal.v1.AgentService/CopyLogs", Agent),
     ("/yard.internal.v1.AgentService/Data", Agent),
     ("/yard.internal.v1.AgentService/DescribeInput", Agent),
+    ("/yard.internal.v1.AgentService/FetchPackages", Agent),
     ("/yard.internal.v1.AgentService/FetchPySpy", Agent),
     ("/yard.internal.v1.AgentService/FetchTree", Agent),
     ("/yard.internal.v1.AgentService/FetchUv", Agent),

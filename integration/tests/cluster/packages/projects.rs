@@ -242,6 +242,43 @@ impl Drop for PackageIndex {
 }
 
 #[test]
+fn a_node_copies_the_packages_of_another_while_the_index_is_down_as_root() {
+    let settings = format!("job_path = {:?}\n", path_with_uv());
+    let hosts = MultiHostCluster::start_with_settings(4, &settings);
+    let index = PackageIndex::serve(&hosts, "base-1");
+    write_mylib_project(&hosts.home, "mylib", "base");
+    // The build needs the index too.
+    let build_system = BUILD_SYSTEM_TOML.replace("[]", "['base']");
+    write_work_file(&hosts.home, "mylib/pyproject.toml", &build_system);
+    write_work_file(&hosts.home, "r.txt", &format!("-i {}\n-e mylib\n", PackageIndex::url()));
+    let job = "python: r.txt\ncode: .\nresources: {cpus: 1, memory: 1GiB}\nretry: none\n\
+               env: {UV_HTTP_RETRIES: '0'}\ncommand: |\n  \
+               mylib; base 'import base; print(base.VERSION)'\n  \
+               ! grep -L $VIRTUAL_ENV $(which base mylib) | grep .\n";
+    write_work_file(&hosts.home, "job.yaml", job);
+    let run_on = |node: &str| {
+        hosts.yard(&["run", "job.yaml", "--set", &format!("place.only_nodes=[{node}]")]).run()
+    };
+    let stdout = run_on("n1").stdout;
+    assert!(stdout.ends_with("\n1\n"), "{stdout}");
+    write_wheels(&hosts.home.path("index/base"), &["base-2"]);
+    assert!(run_on("n2").stdout.ends_with("\n2\n"));
+    drop(index);
+
+    hosts.yard(&["retry", "0", "--set", "place.only_nodes=[n3]"]).run_ok();
+    hosts.yard(&["wait", "last"]).run_ok();
+    assert_eq!(hosts.yard(&["logs", "last"]).run_ok().stdout, stdout, "the job's own versions");
+    let result = run_on("n4");
+    assert_eq!(result.exit_code, 0, "{result}");
+    result.assert_stderr_has(&["another node's packages were copied"]);
+
+    write_work_file(&hosts.home, "r.txt", &format!("-i {}\nmore\n", PackageIndex::url()));
+    let result = run_on("n4");
+    assert_ne!(result.exit_code, 0, "{result}");
+    result.assert_stderr_has(&["is unavailable"]);
+}
+
+#[test]
 fn extra_index_url_is_combined_with_the_index_of_the_node_as_root() {
     let directory = tempfile::tempdir().unwrap();
     let node_index = write_wheels(directory.path(), &["base-1", "more-1"]);
@@ -301,4 +338,24 @@ fn conda_environment_provides_python_and_variables_and_pip_packages() {
     let result = fixture.run_job("envs/environment.yml", &["--env", &path_variable], command);
     assert!(result.stdout.starts_with("Python 3.12."), "{result}");
     assert!(result.stdout.contains("\nfast\n/mylib/src/mylib.py "), "{result}");
+}
+
+#[test]
+#[ignore = "slow: needs micromamba, and downloads Python"]
+fn pip_list_of_a_conda_file_is_installed_as_conda_does_it_even_with_an_old_pip() {
+    let fixture = Fixture::start();
+    write_wheels(&fixture.cluster.home.path("wheels"), &["six-9"]);
+    fixture.write_file("setup.py", "import setuptools; setuptools.setup(py_modules=['own'])");
+    let environment_yaml = "channels: [conda-forge]\ndependencies:\n- python=3.8\n- pip=20.3\n\
+                            - six\n- pip: [six, -e .]\n";
+    fixture.write_file("environment.yml", environment_yaml);
+    let path_variable = format!("PATH={}", std::env::var("PATH").unwrap());
+    let python = "{file: environment.yml, build_isolation: false}";
+    for version in ["1", "2"] {
+        fixture.write_file("own.py", &format!("VERSION = {version}"));
+        let command = "cd /; $CONDA_PREFIX/bin/python -c \
+                       'import own, six; print(own.VERSION, six.VERSION)'";
+        let result = fixture.run_job(python, &["--env", &path_variable], command);
+        assert_eq!(result.stdout, format!("{version} 9\n"), "{result}");
+    }
 }

@@ -27,7 +27,11 @@ impl InstallerFixture {
             uv_search_path: String::new(),
         };
         InstallerFixture {
-            programs: Programs { uv: "/usr/bin/uv".into(), base: Base::Python(python()) },
+            programs: Programs {
+                uv: "/usr/bin/uv".into(),
+                base: Base::Python(python()),
+                downloads: "/cache/downloads".into(),
+            },
             packages: RequestedPackages {
                 format,
                 code_directory: "/code".into(),
@@ -43,27 +47,18 @@ impl InstallerFixture {
         Installer::new(&self.programs, &self.packages, &self.request, pairs.collect())
     }
 
-    fn install_command(
-        &self,
-        variables: &[(&str, &str)],
-        installed_packages: &[String],
-    ) -> Command {
-        self.installer(variables)
-            .install_command(install_dirs(Path::new("/cache/a")), installed_packages)
+    fn install_command(&self, variables: &[(&str, &str)]) -> Command {
+        self.installer(variables).install_command(Path::new("/cache/a"))
     }
 
     fn install_arguments(&self) -> String {
-        let command = self.install_command(&[], &[]);
+        let command = self.install_command(&[]);
         command.get_args().map(|argument| argument.to_string_lossy()).collect::<Vec<_>>().join(" ")
     }
 }
 
 fn python() -> Python {
     Python { path: "/usr/bin/python3".into(), version: "3.12".into() }
-}
-
-fn install_dirs(cache_entry: &Path) -> InstallDirs<'_> {
-    InstallDirs { cache_entry, downloads: Path::new("/cache/downloads") }
 }
 
 fn variable_value(command: &Command, variable_name: &str) -> Option<String> {
@@ -74,7 +69,7 @@ fn variable_value(command: &Command, variable_name: &str) -> Option<String> {
 #[test]
 fn no_variable_redirects_an_install_out_of_the_virtual_environment() {
     let overrides = [("UV_PROJECT_ENVIRONMENT", "/home/ann/venv"), ("UV_LINK_MODE", "symlink")];
-    let command = InstallerFixture::new(DependencyFormat::UvLock).install_command(&overrides, &[]);
+    let command = InstallerFixture::new(DependencyFormat::UvLock).install_command(&overrides);
     let actual = overrides.map(|(name, _)| variable_value(&command, name).unwrap());
     assert_eq!(actual, ["/cache/a/env", "hardlink"]);
 }
@@ -105,11 +100,11 @@ fn a_wheel_is_not_reused_if_it_was_built_differently() {
     let mut fixture = InstallerFixture::new(DependencyFormat::Requirements);
     let uv_cache_directory =
         |fixture: &InstallerFixture, variables: &[(&str, &str)], installed_torch: &str| {
-            variable_value(
-                &fixture.install_command(variables, &[installed_torch.into()]),
-                "UV_CACHE_DIR",
-            )
-            .unwrap()
+            let entry = tempfile::tempdir().unwrap();
+            let path = format!("env/lib/python3.12/site-packages/{installed_torch}.dist-info");
+            fs::create_dir_all(entry.path().join(path)).unwrap();
+            let command = fixture.installer(variables).install_command(entry.path());
+            variable_value(&command, "UV_CACHE_DIR").unwrap()
         };
     assert_eq!(
         uv_cache_directory(&fixture, &[(UNRELATED_VARIABLE, "1")], "torch-1"),
@@ -163,6 +158,6 @@ fn a_killed_installer_is_reported_as_killed_and_not_as_a_job_error() {
     let mut shell = Command::new("/bin/sh");
     shell.args(["-c", "kill -9 $$"]);
     let fixture = InstallerFixture::new(DependencyFormat::Requirements);
-    let failure = fixture.installer(&[]).run(shell, install_dirs(cache_entry.path())).unwrap_err();
+    let failure = fixture.installer(&[]).run(shell, cache_entry.path()).unwrap_err();
     assert_eq!(failure.cause, FailureCause::Killed, "{failure:?}");
 }

@@ -45,6 +45,7 @@ pub(crate) use batch::{BatchUpload, BatchUploader};
 pub(crate) use checkpoint::{UploadFailure, upload_checkpoint_part};
 pub(crate) use on_demand::evacuate_on_demand;
 pub(crate) use outputs::{CopyOutcome, copy_outputs};
+pub(crate) use packers::Packers;
 pub(crate) use uncopied_data::describe_uncopied_data;
 
 use super::monitor::TaskAttempt;

@@ -17,12 +17,12 @@ use yard_agent_base::subprogram::Subprogram;
 
 /// The idle processes, each with its account. They are killed when this is dropped.
 #[derive(Default)]
-pub(super) struct Packers(Mutex<Vec<(String, Child)>>);
+pub(crate) struct Packers(Mutex<Vec<(String, Child)>>);
 
 impl Packers {
     /// Writes the archive of a directory to a channel, unless that closes first. Each read from the
     /// process times out after `read_timeout`.
-    pub(super) async fn pack(
+    pub(crate) async fn pack(
         &self,
         executable: &Path,
         account: String,
