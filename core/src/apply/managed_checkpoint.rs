@@ -8,7 +8,9 @@
 //! by node, and notifies the nodes whose work has changed.
 
 use super::Context;
-use crate::checkpoints::{CheckpointEvent, KEPT_STEPS_MAX, Part, SaveStatus, TaskCheckpoints};
+use crate::checkpoints::{
+    CheckpointEvent, CurrentAttempt, KEPT_STEPS_MAX, Part, SaveStatus, TaskCheckpoints,
+};
 use crate::command::{Object, Reply};
 use crate::event::Event;
 use crate::limits::{JOB_CHECKPOINTED_TASKS_MAX, SNAPSHOT_LOAD_MS_MAX};
@@ -78,13 +80,21 @@ impl State {
                 self.on_late_files(context, node, *allocation, *step);
             }
             CheckpointEvent::StepsKept { allocation, steps } => {
-                self.on_steps_kept(context, node, *allocation, steps);
+                self.update_attempt(context, *allocation, |attempt| {
+                    if attempt.nodes.first() == Some(&node) && steps.len() <= KEPT_STEPS_MAX {
+                        attempt.kept_steps = Some(steps.clone());
+                    }
+                });
             }
             CheckpointEvent::RestoreAdvanced { allocation } => {
                 self.renew_prepare_timeout(context.now_ms, node, *allocation);
             }
             CheckpointEvent::SourceChosen { allocation, number } => {
-                self.on_source_chosen(context, node, *allocation, *number);
+                self.update_attempt(context, *allocation, |attempt| {
+                    if attempt.nodes.contains(&node) {
+                        attempt.source_number.get_or_insert(*number);
+                    }
+                });
             }
             CheckpointEvent::RanksExited { assignment, has_new_files, deleted_directories } => {
                 let Some((task, _)) = self.managed_task_of(assignment.allocation) else {
@@ -105,20 +115,15 @@ impl State {
         Reply::Done
     }
 
-    fn on_source_chosen(
+    /// Changes what the catalog knows about the attempt of an allocation.
+    fn update_attempt(
         &mut self,
         context: &mut Context,
-        node: NodeId,
         id: AllocationId,
-        number: u64,
+        change: impl FnOnce(&mut CurrentAttempt),
     ) {
         let Some((task, _)) = self.managed_task_of(id) else { return };
-        self.update_checkpoints(context, task, |record, _| {
-            let attempt = record.attempt.as_mut();
-            if let Some(attempt) = attempt.filter(|attempt| attempt.nodes.contains(&node)) {
-                attempt.source_number.get_or_insert(number);
-            }
-        });
+        self.update_checkpoints(context, task, |record, _| _ = record.attempt.as_mut().map(change));
     }
 
     fn on_late_files(&mut self, context: &mut Context, node: NodeId, id: AllocationId, step: u64) {
@@ -128,24 +133,6 @@ impl State {
         {
             self.update_checkpoints(context, task, |record, _| record.on_late_files(step));
         }
-    }
-
-    fn on_steps_kept(
-        &mut self,
-        context: &mut Context,
-        node: NodeId,
-        id: AllocationId,
-        steps: &[u64],
-    ) {
-        let Some((task, _)) = self.managed_task_of(id) else { return };
-        self.update_checkpoints(context, task, |record, _| {
-            if let Some(attempt) = &mut record.attempt
-                && attempt.nodes.first() == Some(&node)
-                && steps.len() <= KEPT_STEPS_MAX
-            {
-                attempt.kept_steps = Some(steps.into());
-            }
-        });
     }
 
     /// Advances the checkpoints of the tasks whose attempt or nodes this command has changed.

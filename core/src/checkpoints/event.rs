@@ -194,7 +194,7 @@ impl TaskCheckpoints {
             }
             PartEvent::Superseded if is_capturing => self.on_superseded(index),
             PartEvent::CaptureFailed(cause) if is_capturing => {
-                self.warn(index, CheckpointProblem::CaptureFailed(truncated(cause)));
+                self.warn(index, CheckpointProblem::CaptureFailed(to_cause(cause)));
                 self.checkpoints.remove(index);
             }
             PartEvent::Replicated | PartEvent::ReplicatedEarly(_) if has_replica => {
@@ -220,7 +220,7 @@ impl TaskCheckpoints {
                     None => part.durable = None,
                 }
                 if *part != old_part {
-                    self.warn(index, CheckpointProblem::CopyLost(truncated(cause)));
+                    self.warn(index, CheckpointProblem::CopyLost(to_cause(cause)));
                 }
             }
             PartEvent::Captured(_)
@@ -279,10 +279,12 @@ impl TaskCheckpoints {
             return;
         }
         self.checkpoints[index].has_failed_upload = true;
-        self.warn(index, CheckpointProblem::UploadFailed(truncated(cause)));
+        self.warn(index, CheckpointProblem::UploadFailed(to_cause(cause)));
     }
 }
 
-fn truncated(text: &str) -> Box<str> {
+/// Truncates a message to the length limit of an event's cause.
+#[must_use]
+pub fn to_cause(text: &str) -> Box<str> {
     text[..text.floor_char_boundary(REASON_BYTES_MAX)].into()
 }

@@ -4,6 +4,7 @@
 //! checkpoint is *bypassed* if an attempt resumed from an older one because no copy was reachable.
 //! A part's *holders* are the nodes that have a copy of it.
 
+use super::survivors::part_without_copies;
 use super::{
     Archive, CheckpointProblem, CurrentAttempt, DurableStorage, ManagedCheckpoint, Part,
     ReportedCheckpoint, SaveStatus, TaskCheckpoints, replica, snapshot,
@@ -273,15 +274,8 @@ impl TaskCheckpoints {
         if report.take_if(lacks_part).is_some() && !has_succeeded {
             return;
         }
-        let new_part = |assignment: &Assignment| Part {
-            origin: assignment.node,
-            archive: is_checkpoint_dir_gone(assignment).then_some(Archive::EMPTY),
-            holders: Vec::new(),
-            replica_target: None,
-            skips_replica: false,
-            durable: None,
-            replica_due_at_ms: None,
-            late_replica_count: None,
+        let new_part = |it: &Assignment| {
+            part_without_copies(it.node, is_checkpoint_dir_gone(it).then_some(Archive::EMPTY))
         };
         let parts: Vec<Part> = allocation.assignments.iter().map(new_part).collect();
         if parts.iter().all(|part| part.archive.is_some()) {

@@ -32,7 +32,7 @@ mod unconfirmed;
 mod verification;
 mod work;
 
-pub use event::{CheckpointEvent, KEPT_STEPS_MAX, PartEvent};
+pub use event::{CheckpointEvent, KEPT_STEPS_MAX, PartEvent, to_cause};
 pub use interrupted::{InterruptedAttempt, OfferReply, PartOffer, SignedAttempt};
 pub use shared_archive::{SharedArchive, SharedArchiveId};
 pub use snapshot::{

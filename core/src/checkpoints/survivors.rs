@@ -163,7 +163,7 @@ impl Survivor {
         for (record, place) in copies {
             let new_survivor = || Survivor { record: record.clone(), parts: BTreeMap::new() };
             let survivor = survivors.entry(record.checkpoint_key()).or_insert_with(new_survivor);
-            let new_part = || part_without_copies(record.origin, record.archive.clone());
+            let new_part = || part_without_copies(record.origin, Some(record.archive.clone()));
             let part = survivor.parts.entry(record.id.position).or_insert_with(new_part);
             match place {
                 _ if part.archive.as_ref() != Some(&record.archive) => {}
@@ -300,13 +300,9 @@ impl TaskCheckpoints {
 
     fn insert_without_copies(&mut self, state: &State, Survivor { record, parts }: &Survivor) {
         let PartId { task, attempt, number, .. } = record.id;
-        let new_part = |position| match parts.get(&position) {
-            Some(Part { origin, archive: Some(archive), .. }) => {
-                part_without_copies(*origin, archive.clone())
-            }
-            Some(Part { archive: None, .. }) | None => {
-                part_without_copies(record.origin, Archive::EMPTY)
-            }
+        let new_part = |position| match parts.get(&position).filter(|part| part.archive.is_some()) {
+            Some(part) => part_without_copies(part.origin, part.archive.clone()),
+            None => part_without_copies(record.origin, Some(Archive::EMPTY)),
         };
         let index = self.checkpoints.partition_point(|newer| newer.number > number);
         let mut was_bypassed = index > 0;
@@ -341,10 +337,10 @@ impl TaskCheckpoints {
     }
 }
 
-fn part_without_copies(origin: NodeId, archive: Archive) -> Part {
+pub(super) fn part_without_copies(origin: NodeId, archive: Option<Archive>) -> Part {
     Part {
         origin,
-        archive: Some(archive),
+        archive,
         holders: Vec::new(),
         replica_target: None,
         skips_replica: false,

@@ -415,7 +415,7 @@ pub struct StopSettings {
 
 /// How ranks save checkpoints and resume from them. A checkpoint request always creates a file that
 /// the ranks can poll, and may also send a signal.
-#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct CheckpointSettings {
     /// The directory for checkpoints.
     #[n(0)]

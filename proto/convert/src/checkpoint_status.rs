@@ -3,13 +3,13 @@
 //! **Invariant:** no message has the hash of an archive, which grants access to its files.
 
 use crate::limits::{SUMMARY_NODES_MAX, SUMMARY_TASK_RANGES_MAX};
-use crate::node_name;
 use crate::task::TaskIndices;
+use crate::{ToProto, node_name};
 use std::collections::BTreeSet;
 use yard_common::id::{JobId, NodeId, TaskId, TaskIndex};
 use yard_core::checkpoints::{
-    CheckpointProblem, CheckpointWarning, DurableStorage, Evidence, ManagedCheckpoint, Part,
-    ResumeCheck, SkipReason, TaskCheckpoints,
+    CheckpointProblem, CheckpointWarning, DurableStorage, ManagedCheckpoint, Part, SkipReason,
+    TaskCheckpoints,
 };
 use yard_core::state::{Job, State};
 use yard_proto::v1;
@@ -99,18 +99,8 @@ fn stored_checkpoint(state: &State, checkpoint: &ManagedCheckpoint) -> v1::Store
         v1::CheckpointStorage::Coordinators
     };
     let facts = checkpoint.snapshot_facts().filter(|_| checkpoint.is_complete);
-    let evidence = match facts.map(|facts| facts.evidence) {
-        None => v1::SnapshotEvidence::Unspecified,
-        Some(Evidence::Partial) => v1::SnapshotEvidence::Partial,
-        Some(Evidence::Unconfirmed) => v1::SnapshotEvidence::Unconfirmed,
-        Some(Evidence::Repeated) => v1::SnapshotEvidence::Repeated,
-        Some(Evidence::Declared) => v1::SnapshotEvidence::Declared,
-    };
-    let resume_check = match facts.and_then(|facts| facts.resume_check) {
-        None => v1::ResumeCheck::Unspecified,
-        Some(ResumeCheck::Loaded) => v1::ResumeCheck::Loaded,
-        Some(ResumeCheck::StartedOver) => v1::ResumeCheck::StartedOver,
-    };
+    let evidence = facts.map(|facts| facts.evidence.to_proto()).unwrap_or_default();
+    let resume_check = facts.and_then(|it| Some(it.resume_check?.to_proto())).unwrap_or_default();
     v1::StoredCheckpoint {
         attempt: checkpoint.attempt.0,
         path: checkpoint.report.as_ref().map(|report| report.path.to_string()).unwrap_or_default(),

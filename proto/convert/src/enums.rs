@@ -5,6 +5,7 @@
 //! it.
 
 use crate::{FromProtoEnum, ToProto};
+use yard_core::checkpoints::{Evidence, ResumeCheck};
 use yard_core::command::{Role, SetupStage};
 use yard_core::fit::Unfit;
 use yard_core::job::IsolationClass;
@@ -77,4 +78,6 @@ same_variants! {
     DrainPolicy = v1::RunningJobs { Requeue, Wait, Terminate }
     ForcedPreemption = v1::ForcedPreemption { Never, BeyondGuarantee, Always }
     SetupStage = v1::SetupStage { Running, Failed, Done, Refused }
+    Evidence = v1::SnapshotEvidence { Partial, Unconfirmed, Repeated, Declared }
+    ResumeCheck = v1::ResumeCheck { Loaded, StartedOver }
 }

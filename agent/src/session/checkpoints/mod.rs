@@ -22,15 +22,11 @@ use std::time::Duration;
 use survivors::Survivors;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
-use yard_common::id::TaskId;
 use yard_core::agent::AssignmentId;
 use yard_core::checkpoints::{ArchiveDuty, NodeWork, PartId, UnconfirmedReplicas};
 use yard_runtime::digest::Hash;
 use yard_runtime::shutdown::CancellationToken;
 
-/// How long a prefetched archive is kept after the node has stopped being a spare. Such a node is
-/// usually about to run the next attempt, which needs the archive.
-const PREFETCH_RETENTION: Duration = Duration::from_secs(10 * 60);
 /// How often an assignment is checked for its start.
 const START_POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// How often expired archives are deleted while the work does not change.
@@ -48,7 +44,6 @@ enum Activity {
 pub(crate) async fn run(session: Arc<SessionState>, stop: CancellationToken) {
     let mut work_rx = session.checkpoints.work.subscribe();
     let mut tasks: BTreeMap<Activity, AbortOnDropHandle<()>> = BTreeMap::new();
-    let mut prefetched = PrefetchedArchives::default();
     let mut unconfirmed_replicas = UnconfirmedReplicas::default();
     let mut survivors = Survivors::start(&session);
     let protect_loans = Arc::clone(&session.checkpoints.store).protect_loans();
@@ -59,9 +54,8 @@ pub(crate) async fn run(session: Arc<SessionState>, stop: CancellationToken) {
         if let Some(work) = work {
             session.checkpoints.store.update_needs(&work);
             update_tasks(&session, &work, &mut tasks);
-            let mut needed_hashes = prefetched.update(&work);
             let listed_hashes = work.archives.iter().flat_map(|archive| archive.location.hashes());
-            needed_hashes.extend(listed_hashes.map(|hash| hash.0));
+            let mut needed_hashes: BTreeSet<Hash> = listed_hashes.map(|hash| hash.0).collect();
             // Keep the replicas that the leader has not confirmed yet, even if the work no longer
             // lists them. The node's report of such a replica may be delayed, and still be
             // committed.
@@ -125,31 +119,4 @@ async fn watch(session: Arc<SessionState>, id: AssignmentId) {
         sleep(START_POLL_INTERVAL).await;
     }
     Watcher { cluster, checkpoints, directory: &directory }.run().await;
-}
-
-/// The archives that the node has prefetched as a spare, by the task that they belong to.
-#[derive(Default)]
-struct PrefetchedArchives(BTreeMap<TaskId, PrefetchList>);
-
-/// The archives of one task that the work most recently listed for prefetching.
-struct PrefetchList {
-    listed_at: Instant,
-    hashes: BTreeSet<Hash>,
-}
-
-impl PrefetchedArchives {
-    /// Records the current work, and returns the hashes of the prefetched archives to keep.
-    fn update(&mut self, work: &NodeWork) -> BTreeSet<Hash> {
-        let mut listed: BTreeMap<TaskId, BTreeSet<Hash>> = BTreeMap::new();
-        for archive in work.archives.iter().filter(|archive| archive.duty == ArchiveDuty::Prefetch)
-        {
-            let hashes = archive.location.hashes().map(|hash| hash.0);
-            listed.entry(archive.location.id.task).or_default().extend(hashes);
-        }
-        self.0.retain(|_, list| list.listed_at.elapsed() < PREFETCH_RETENTION);
-        for (task, hashes) in listed {
-            self.0.insert(task, PrefetchList { listed_at: Instant::now(), hashes });
-        }
-        self.0.values().flat_map(|list| &list.hashes).copied().collect()
-    }
 }
