@@ -317,9 +317,11 @@ impl TaskCheckpoints {
                 .is_some_and(|job| job.compiled.has_chunked_checkpoints()),
             uses_bucket: parts.any(|part| part.durable == Some(DurableStorage::Bucket)),
         };
-        for checkpoint in &mut self.checkpoints {
-            replica::choose_targets(state, &context, checkpoint);
+        let mut remaining = &mut self.checkpoints[..];
+        while let Some((checkpoint, older)) = remaining.split_first_mut() {
+            replica::choose_targets(state, &context, checkpoint, older);
             replica::set_deadlines(state, checkpoint);
+            remaining = older;
         }
     }
 

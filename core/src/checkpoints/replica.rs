@@ -92,6 +92,7 @@ pub(super) fn choose_targets(
     state: &State,
     context: &TaskContext<'_>,
     checkpoint: &mut ManagedCheckpoint,
+    older: &[ManagedCheckpoint],
 ) {
     let is_complete = checkpoint.is_complete;
     // A safe checkpoint that loses a copy normally gets a durable one soon, so it gets new replicas
@@ -126,7 +127,8 @@ pub(super) fn choose_targets(
     }
     for position in unassigned_positions {
         let part = &mut checkpoint.parts[position];
-        part.replica_target = choose_target(state, context, &replica_counts, position, part);
+        part.replica_target =
+            choose_target(state, context, &replica_counts, (position, part), older);
         part.skips_replica = is_complete && part.replica_target.is_none();
         if let Some(node) = part.replica_target {
             *replica_counts.entry(node).or_default() += 1;
@@ -146,15 +148,17 @@ fn can_hold(state: &State, id: NodeId) -> bool {
 /// Chooses the node with the fewest replicas of the checkpoint, among those whose disks are large
 /// enough and that were not slow. Then prefers another zone, unless the task uses the bucket, since
 /// traffic between zones is charged; and then another rack. Among equals, a spare is best, since it
-/// may need the part anyway; then a node of the gang, so that no other job is disturbed.
+/// may need the part anyway; then a node that has files of the part from an `older` checkpoint, so
+/// that earlier saves do not delay the newest; then a node of the gang, so that no other job is
+/// disturbed.
 ///
 /// `position` is the part's index in its checkpoint. Returns `None` if no node can fetch the part.
 fn choose_target(
     state: &State,
     context: &TaskContext<'_>,
     replica_counts: &BTreeMap<NodeId, u32>,
-    position: usize,
-    part: &Part,
+    (position, part): (usize, &Part),
+    older: &[ManagedCheckpoint],
 ) -> Option<NodeId> {
     let allocation = context.allocation;
     let source_id = part.reachable_holders(state).next()?;
@@ -168,9 +172,15 @@ fn choose_target(
     let following_assignments = assignments.iter().cycle().skip(position + 1);
     let gang_nodes =
         following_assignments.take(GANG_CANDIDATE_COUNT).map(|assignment| assignment.node);
+    let shares_files = |earlier: &&Part| {
+        state.feature_level >= feature::VERIFIED_RESULTS
+            && earlier.shared_archives().iter().any(|it| part.shared_archives().contains(it))
+    };
+    let earlier_parts = older.iter().filter_map(|checkpoint| checkpoint.parts.get(position));
     spare
         .map(|spare| spare.node)
         .into_iter()
+        .chain(earlier_parts.filter(shares_files).flat_map(|it| it.holders.iter().copied()))
         .chain(gang_nodes)
         .chain(sample_nodes(state, source_id))
         .filter(|id| !part.holders.contains(id) && can_hold(state, *id))

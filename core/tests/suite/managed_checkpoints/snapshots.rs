@@ -2,6 +2,7 @@
 
 use super::*;
 use Evidence::{Partial, Repeated, Unconfirmed};
+use yard_common::image::Digest;
 use yard_core::state::TaskPhase;
 
 const INTERVAL_MS: u64 = 100_000;
@@ -252,4 +253,32 @@ fn a_job_that_is_protected_while_it_runs_resumes_from_a_snapshot() {
     training.cluster.apply_job_command(JobCommand::Requeue { job, tasks: None });
     training.end_attempt(ExitCause::Signaled(15));
     assert_eq!(training.start_attempt(&[B]).checkpoint.map(|point| point.step), Some(1));
+}
+
+#[test]
+fn earlier_saves_do_not_delay_the_newest_because_its_replica_goes_to_a_node_that_has_them() {
+    let mut training = Training::with_snapshots(&[A]);
+    // Each save is a shared archive, whose hash consists of its number.
+    let target_for = |training: &mut Training, sequence: u64, saves: &[u8]| {
+        announce(&mut training.cluster, A, training.allocation, sequence);
+        let to_archive = |it: &u8| SharedArchive { hash: Digest([*it; 32]), size_bytes: 1 << 30 };
+        let archive = Archive { shared: Some(saves.iter().map(to_archive).collect()), ..ARCHIVE };
+        let part = training.work(A).captures[0].part;
+        let save = Some(save(Evidence::Repeated, sequence));
+        let part_save = PartSave { sequence, save, ..PartSave::default() };
+        send(&mut training.cluster, A, CheckpointEvent::SnapshotCaptured(part, archive, part_save));
+        training.replica_target().unwrap()
+    };
+    // B is the first choice, but its disk is too small at first.
+    let set_disk = |training: &mut Training, node, bytes| {
+        training.cluster.update_inventory(node, |inventory| inventory.amounts.disk_bytes = bytes)
+    };
+    set_disk(&mut training, B, 1);
+    set_disk(&mut training, C, 1 << 40);
+    assert_eq!(target_for(&mut training, 1, &[10]), C);
+    training.replicate();
+    set_disk(&mut training, B, 1 << 40);
+    assert_eq!(target_for(&mut training, 2, &[10, 20]), C);
+    training.replicate();
+    assert_eq!(target_for(&mut training, 3, &[30]), B, "C has none of its files");
 }
