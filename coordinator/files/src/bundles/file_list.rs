@@ -70,23 +70,44 @@ impl FileList {
     }
 }
 
-/// The most recently parsed file lists. Clones share the same cache.
-#[derive(Clone, Default)]
-pub struct FileListCache(Arc<Mutex<VecDeque<Arc<FileList>>>>);
+/// The most recently used file lists.
+pub type FileListCache = TreeCache<FileList, CACHED_TREES_MAX>;
 
-impl FileListCache {
-    /// The cached list with this hash.
-    pub fn get(&self, list_hash: &[u8]) -> Option<Arc<FileList>> {
-        let lists = self.0.lock();
-        lists.iter().find(|list| list.list_hash == *list_hash).cloned()
+/// The `LEN_MAX` most recently used descriptions of trees, by hash. Clones share the same cache.
+pub struct TreeCache<T, const LEN_MAX: usize>(Arc<Mutex<Entries<T>>>);
+
+/// The most recently used entry is first.
+type Entries<T> = VecDeque<(Hash, Arc<T>)>;
+
+impl<T, const LEN_MAX: usize> Default for TreeCache<T, LEN_MAX> {
+    fn default() -> Self {
+        TreeCache(Arc::default())
+    }
+}
+
+impl<T, const LEN_MAX: usize> Clone for TreeCache<T, LEN_MAX> {
+    fn clone(&self) -> Self {
+        TreeCache(Arc::clone(&self.0))
+    }
+}
+
+impl<T, const LEN_MAX: usize> TreeCache<T, LEN_MAX> {
+    /// The cached value with this hash.
+    pub fn get(&self, hash: &[u8]) -> Option<Arc<T>> {
+        let mut entries = self.0.lock();
+        let index = entries.iter().position(|(other_hash, _)| other_hash == hash)?;
+        let (hash, value) = entries.remove(index)?;
+        entries.push_front((hash, Arc::clone(&value)));
+        Some(value)
     }
 
-    /// Adds a list, and drops the oldest one if the cache is full.
-    pub fn insert(&self, list: FileList) -> Arc<FileList> {
-        let list = Arc::new(list);
-        let mut lists = self.0.lock();
-        lists.push_front(Arc::clone(&list));
-        lists.truncate(CACHED_TREES_MAX);
-        list
+    /// Adds a value, and drops the least recently used one if the cache is full.
+    pub fn insert(&self, hash: Hash, value: T) -> Arc<T> {
+        let value = Arc::new(value);
+        let mut entries = self.0.lock();
+        entries.retain(|(other_hash, _)| *other_hash != hash);
+        entries.push_front((hash, Arc::clone(&value)));
+        entries.truncate(LEN_MAX);
+        value
     }
 }

@@ -53,7 +53,7 @@ use crate::limits::{
 pub(crate) use backup::BundleSummary;
 pub use catalog::{Catalog, CatalogItem};
 pub use copies::StoredCopy;
-pub use file_list::{FileList, FileListCache};
+pub use file_list::{FileList, FileListCache, TreeCache};
 pub use format::{CopyLabel, EvacuatedCopy, EvacuationMetadata, NAMED_DATA_JOB};
 use index::Index;
 use parking_lot::Mutex;

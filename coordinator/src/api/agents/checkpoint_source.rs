@@ -167,10 +167,7 @@ fn plan_from_source(
         checkpoint: point,
         unavailable_step: plan.unavailable_step.or(newer_unavailable_step),
         source: Some(name),
-        source_problem: None,
-        wait_reason: None,
-        signed_attempt: None,
-        skipped_step: plan.skipped_step,
         has_source_succeeded: status.is_some_and(|status| status.phase == TaskPhase::Succeeded),
+        ..plan
     }
 }

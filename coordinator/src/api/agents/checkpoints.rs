@@ -5,8 +5,7 @@ use crate::api::shared::refusal::Refusal;
 use crate::checkpoint_copies;
 use crate::sessions::ResponseStream;
 use crate::survivors::{self, NodeReport};
-use futures_util::stream;
-use std::sync::Arc;
+use futures_util::TryStreamExt;
 use tonic::{Code, Status};
 use yard_common::id::{AllocationId, LogIndex, NodeId};
 use yard_common::limits::SURVIVING_PARTS_MAX;
@@ -127,24 +126,11 @@ impl Api {
         let (_, reader) = copy
             .filter(|(manifest_hash, _)| *manifest_hash == *request.manifest_hash)
             .ok_or_else(no_copy_error)?;
-        let env = Arc::clone(&self.env);
-        let end =
-            if request.len == 0 { u64::MAX } else { request.offset.saturating_add(request.len) };
-        let read_piece = move |offset: u64| {
-            let reader = Arc::clone(&reader);
-            let env = Arc::clone(&env);
-            async move {
-                if offset >= end {
-                    return Ok(None);
-                }
-                let mut data = reader.read_piece(&*env, offset).await.map_err(read_error)?;
-                data.truncate(usize::try_from(end - offset).unwrap_or(usize::MAX));
-                let next_offset = offset + data.len() as u64;
-                let piece = ContentPiece { data, size_bytes: reader.len() };
-                Ok((next_offset > offset).then_some((piece, next_offset)))
-            }
-        };
-        Ok(Box::pin(stream::try_unfold(request.offset, read_piece)))
+        let len = if request.len == 0 { u64::MAX } else { request.len };
+        let (size_bytes, range) =
+            (reader.len(), request.offset..request.offset.saturating_add(len));
+        let pieces = self.stream_archive(reader, range).map_err(read_error);
+        Ok(Box::pin(pieces.map_ok(move |data| ContentPiece { data, size_bytes })))
     }
 }
 

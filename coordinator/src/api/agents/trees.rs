@@ -9,7 +9,6 @@ use crate::api::jobs::files::checkpoint::CheckpointFiles;
 use crate::api::shared::refusal::Refusal;
 use crate::api::shared::stored_files::{StoredPath, StoredTreeReader};
 use crate::bundles::{ContentReader, RequestingNode};
-use crate::checkpoint_tree::MergedArchive;
 use crate::sessions::ResponseStream;
 use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt, stream};
@@ -28,7 +27,7 @@ use yard_runtime::digest::Hash;
 /// A tree that a node may read.
 enum JobTree {
     Code(Hash, Arc<ContentReader>),
-    Checkpoint(CheckpointFiles, Arc<MergedArchive>),
+    Checkpoint(CheckpointFiles),
     /// An output or named data. No coordinator may have it.
     Stored(StoredPath),
 }
@@ -50,8 +49,8 @@ impl Api {
                 let range = range.ok_or_else(|| Refusal::unavailable("cannot read the code"))?;
                 (hash, range.end as u64, reader.len())
             }
-            JobTree::Checkpoint(_, archive) => {
-                (archive.manifest_hash, archive.prefix.len() as u64, archive.len)
+            JobTree::Checkpoint(CheckpointFiles { tree, .. }) => {
+                (tree.list.hash(), tree.list.data_offset(), tree.len)
             }
             JobTree::Stored(path) => {
                 let Some(list) = StoredTreeReader::of(self, &path).file_list().await else {
@@ -81,10 +80,10 @@ impl Api {
                 }
                 Box::pin(self.read_code(reader, request.start).map_ok(to_piece))
             }
-            Some((JobTree::Checkpoint(files, archive), _))
-                if archive.manifest_hash == *request.manifest_hash =>
+            Some((JobTree::Checkpoint(files), _))
+                if files.tree.list.hash() == *request.manifest_hash =>
             {
-                files.read_archive(&archive, &request).await?
+                files.read_archive(&request).await?
             }
             Some((JobTree::Stored(path), _)) => {
                 let copy = (path.label(), &request.manifest_hash[..]);
@@ -149,7 +148,7 @@ impl Api {
         }
         let (view, place) = self.resolve_input(node, location)?;
         let tree = match self.checkpoint_files_at(&view, &place).await? {
-            Some(files) => files.archive().await.map(|archive| JobTree::Checkpoint(files, archive)),
+            Some(files) => Some(JobTree::Checkpoint(files)),
             None => self.stored_tree_at(&view, &place).await?.map(JobTree::Stored),
         };
         let scope = if place.data.is_empty() {

@@ -16,8 +16,9 @@ use crate::replication::{QuorumOutcome, code_of_unfinished_jobs, replicate_code}
 use crate::sessions::ResponseStream;
 use bytes::{Bytes, BytesMut};
 use futures_util::future::join_all;
-use futures_util::{StreamExt, stream};
+use futures_util::{StreamExt, TryStreamExt, stream};
 use std::io;
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::timeout;
@@ -324,14 +325,27 @@ impl Api {
         reader: Arc<ContentReader>,
         offset: u64,
     ) -> ResponseStream<Bytes> {
-        let read_piece = |(api, reader, offset): (Api, Arc<ContentReader>, u64)| async move {
-            let data = reader.read_piece(&*api.env, offset).await.map_err(|error| {
-                Status::unavailable(format!("cannot read the job's code: {error}"))
-            })?;
+        let to_status = |error| Status::unavailable(format!("cannot read the job's code: {error}"));
+        Box::pin(self.stream_archive(reader, offset..u64::MAX).map_err(to_status))
+    }
+
+    /// Streams a range of an archive on this coordinator, up to the archive's end.
+    pub(crate) fn stream_archive(
+        &self,
+        reader: Arc<ContentReader>,
+        range: Range<u64>,
+    ) -> stream::BoxStream<'static, std::io::Result<Bytes>> {
+        let end = range.end;
+        let read_piece = move |(api, reader, offset): (Api, Arc<ContentReader>, u64)| async move {
+            if offset >= end {
+                return Ok(None);
+            }
+            let mut data = reader.read_piece(&*api.env, offset).await?;
+            data.truncate(usize::try_from(end - offset).unwrap_or(usize::MAX));
             let next_offset = offset + data.len() as u64;
-            Ok::<_, Status>((!data.is_empty()).then_some((data, (api, reader, next_offset))))
+            Ok((!data.is_empty()).then_some((data, (api, reader, next_offset))))
         };
-        Box::pin(stream::try_unfold((self.clone(), reader, offset), read_piece))
+        Box::pin(stream::try_unfold((self.clone(), reader, range.start), read_piece))
     }
 
     /// Streams a job's code to an agent of 0.26.0.

@@ -1,6 +1,6 @@
 //! Answers the calls of `FileService`, which list or read many files at a time, from a directory
-//! tree that coordinators store. The tree's file list is read once per call, and its data in one
-//! forward pass.
+//! tree that coordinators store, or from a checkpoint. The tree's file list is read once per call,
+//! and its data in one forward pass.
 
 use super::refusal::Refusal;
 use super::stored_files::{StoredPath, StoredTreeReader, describe_stored_entry};
@@ -8,15 +8,34 @@ use crate::api::Api;
 use crate::bundles::FileList;
 use crate::sessions::ResponseStream;
 use bytes::{Bytes, BytesMut};
-use futures_util::stream;
+use futures_util::stream::{self, BoxStream, StreamExt};
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
 use yard_common::limits::{BATCHED_FILE_BYTES_MAX, TRANSFER_DEPTH_MAX, TRANSFER_FILES_MAX};
 use yard_proto::file_batches::{MessageItems, directory_pages};
+use yard_proto::internal::ReadOutputResponse;
 use yard_proto::v1::{FileResult, ListTreeResponse, ReadFilesResponse, RequestedFile};
-use yard_runtime::archive::{EntryKind, Manifest};
+use yard_runtime::archive::{ContentHasher, EntryKind, Manifest};
+use yard_runtime::digest::Hash;
 use yard_runtime::download::join_relative;
+
+/// An archive that is read in chunks.
+pub(crate) trait ChunkReader: Send + 'static {
+    /// Whether the data may be damaged, so that each file must be verified by its hash.
+    const NEEDS_VERIFICATION: bool;
+
+    /// The chunk at `offset`. Its data is empty if it cannot be read.
+    fn read_chunk(&mut self, offset: u64) -> impl Future<Output = ReadOutputResponse> + Send;
+}
+
+impl ChunkReader for StoredTreeReader {
+    const NEEDS_VERIFICATION: bool = false;
+
+    async fn read_chunk(&mut self, offset: u64) -> ReadOutputResponse {
+        StoredTreeReader::read_chunk(self, offset).await
+    }
+}
 
 impl Api {
     /// Lists a stored directory recursively.
@@ -35,41 +54,12 @@ impl Api {
         files: &[RequestedFile],
     ) -> Result<ResponseStream<ReadFilesResponse>, Refusal> {
         let (reader, list) = self.open_stored_tree(stored_path).await?;
-        let mut results_without_data = Vec::new();
-        let mut ranges = Vec::new();
-        for (index, file) in (0..).zip(files) {
-            match list.hash_and_byte_range(&join_relative(&stored_path.path, &file.path)) {
-                Some((hash, _)) if hash[..] == file.known_sha256[..] => {
-                    results_without_data.push(FileResult::unchanged(index));
-                }
-                Some((_, range)) if range.end - range.start <= BATCHED_FILE_BYTES_MAX as u64 => {
-                    ranges.push((index, range));
-                }
-                Some(_) | None => results_without_data.push(FileResult::omitted(index)),
-            }
-        }
-        ranges.sort_unstable_by_key(|(_, range)| (range.start, range.end));
-        let reader = ForwardReader::new(reader);
-        // The results without data are sent in the first message.
-        let state = (reader, ranges.into_iter(), results_without_data);
-        Ok(Box::pin(stream::unfold(state, |(mut reader, mut ranges, mut results)| async move {
-            let mut message = MessageItems::default();
-            while !message.is_full()
-                && let Some((index, range)) = ranges.next()
-            {
-                let Some(data) = reader.read(range).await else {
-                    // The failed read may have taken long, so send the message now.
-                    message.push(FileResult::omitted(index));
-                    break;
-                };
-                message.push(FileResult::read(index, data));
-            }
-            results.extend(message.items);
-            if results.is_empty() {
-                return None;
-            }
-            Some((Ok(ReadFilesResponse { files: results }), (reader, ranges, Vec::new())))
-        })))
+        let locate = |path: &str| {
+            let (hash, range) =
+                list.hash_and_byte_range(&join_relative(&stored_path.path, path))?;
+            Some((0, hash, range))
+        };
+        Ok(read_batch(files, locate, |_| reader.clone()))
     }
 
     async fn open_stored_tree(
@@ -82,6 +72,36 @@ impl Api {
             None => Err(self.no_copy_error(stored_path).await),
         }
     }
+}
+
+/// Reads the small ones of `files`, in one forward pass over each of their archives. `locate`
+/// returns the index of a path's archive, its hash, and its range there. An unreadable or damaged
+/// file is omitted: the client then reads it alone, which tries all copies and reports the cause.
+pub(crate) fn read_batch<R: ChunkReader>(
+    files: &[RequestedFile],
+    locate: impl Fn(&str) -> Option<(usize, Hash, Range<u64>)>,
+    open: impl Fn(usize) -> R,
+) -> ResponseStream<ReadFilesResponse> {
+    let mut results_without_data = Vec::new();
+    let mut files_by_archive: BTreeMap<usize, Vec<_>> = BTreeMap::new();
+    for (index, file) in (0..).zip(files) {
+        match locate(&file.path) {
+            Some((_, hash, _)) if hash[..] == file.known_sha256[..] => {
+                results_without_data.push(FileResult::unchanged(index));
+            }
+            Some((archive, hash, range))
+                if range.end - range.start <= BATCHED_FILE_BYTES_MAX as u64 =>
+            {
+                files_by_archive.entry(archive).or_default().push((index, hash, range));
+            }
+            Some(_) | None => results_without_data.push(FileResult::omitted(index)),
+        }
+    }
+    let read = |(archive, files)| ForwardReader::new(open(archive)).read_files(files);
+    let reads: Vec<_> = files_by_archive.into_iter().map(read).collect();
+    let first_message = Some(results_without_data).filter(|results| !results.is_empty());
+    let messages = stream::iter(first_message).chain(stream::iter(reads).flatten());
+    Box::pin(messages.map(|files| Ok(ReadFilesResponse { files })))
 }
 
 /// Lists a directory in the manifest of `tree` recursively.
@@ -110,8 +130,8 @@ pub(crate) fn list_manifest<T: Send + Sync + 'static>(
 }
 
 /// Reads ranges of a tree's byte stream. If they are sorted, it reads each chunk only once.
-pub(crate) struct ForwardReader {
-    reader: StoredTreeReader,
+pub(crate) struct ForwardReader<R = StoredTreeReader> {
+    reader: R,
     /// The position of `buffered` in the stream.
     offset: u64,
     /// Fetched data, beginning with the range that was read last. That range is kept because files
@@ -122,9 +142,32 @@ pub(crate) struct ForwardReader {
     is_bucket_unusable: bool,
 }
 
-impl ForwardReader {
-    pub(crate) fn new(reader: StoredTreeReader) -> ForwardReader {
+impl<R: ChunkReader> ForwardReader<R> {
+    pub(crate) fn new(reader: R) -> ForwardReader<R> {
         ForwardReader { reader, offset: 0, buffered: Bytes::new(), is_bucket_unusable: false }
+    }
+
+    /// Streams the results of files, each with its index in the request, one message at a time.
+    fn read_files(
+        self,
+        mut files: Vec<(u32, Hash, Range<u64>)>,
+    ) -> BoxStream<'static, Vec<FileResult>> {
+        files.sort_unstable_by_key(|(_, _, range)| (range.start, range.end));
+        Box::pin(stream::unfold((self, files.into_iter()), |(mut reader, mut files)| async move {
+            let mut message = MessageItems::default();
+            while !message.is_full()
+                && let Some((index, hash, range)) = files.next()
+            {
+                let is_usable = |data: &Bytes| !R::NEEDS_VERIFICATION || has_hash(data, &hash);
+                let Some(data) = reader.read(range).await.filter(is_usable) else {
+                    // The failed read may have taken long, so send the message now.
+                    message.push(FileResult::omitted(index));
+                    break;
+                };
+                message.push(FileResult::read(index, data));
+            }
+            (!message.items.is_empty()).then_some((message.items, (reader, files)))
+        }))
     }
 
     /// Returns `None` if part of the range is unavailable.
@@ -151,6 +194,12 @@ impl ForwardReader {
         }
         Some(self.buffered.slice(..len))
     }
+}
+
+fn has_hash(data: &[u8], hash: &Hash) -> bool {
+    let mut hasher = ContentHasher::default();
+    hasher.update(hash, data);
+    hasher.verify(hash)
 }
 
 /// Maps `directory` and each directory below it to the positions of its entries in the manifest.

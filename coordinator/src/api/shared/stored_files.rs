@@ -133,7 +133,7 @@ impl StoredPath {
     }
 
     /// A path in the copy with this label.
-    pub(super) fn in_copy(label: &CopyLabel, path: String) -> StoredPath {
+    pub(crate) fn in_copy(label: &CopyLabel, path: String) -> StoredPath {
         let assignment = AssignmentRef {
             job_id: label.job.0,
             task_index: label.task,
@@ -387,6 +387,7 @@ impl Api {
 
 /// Reads one stored tree from whichever coordinator has it. A tree is stored as one byte stream:
 /// the list of its files, followed by their contents.
+#[derive(Clone)]
 pub(crate) struct StoredTreeReader {
     api: Api,
     request: ReadOutputRequest,
@@ -481,7 +482,7 @@ impl StoredTreeReader {
         };
         let parse = move || Ok::<_, io::Error>(FileList::parse(&bytes, end as u64));
         let list = run_blocking(&*self.api.env, parse).await.ok()??;
-        Some(self.api.output_copies.file_list_cache.insert(list))
+        Some(self.api.output_copies.file_list_cache.insert(list.hash(), list))
     }
 }
 

@@ -7,10 +7,8 @@
 //!
 //! - `part_reader` reads a part from durable storage, or from a node that holds it.
 //! - `archive` serves the checkpoint to nodes as one archive.
-//! - `batches` lists and reads many files in one call.
 
 mod archive;
-mod batches;
 mod part_reader;
 
 use super::page_of;
@@ -18,8 +16,9 @@ use crate::api::Api;
 use crate::api::jobs::task_position;
 use crate::api::shared::read::View;
 use crate::api::shared::refusal::Refusal;
+use crate::api::shared::stored_batches::{list_manifest, read_batch};
 use crate::api::shared::stored_files::directory_entries;
-use crate::checkpoint_tree::CheckpointTree;
+use crate::checkpoint_tree::{ArchivedFile, CheckpointTree};
 use crate::env::run_blocking;
 use crate::limits::CHECKPOINT_ENTRIES_MAX;
 use crate::sessions::ResponseStream;
@@ -27,6 +26,7 @@ use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use part_reader::PartReader;
 use std::io;
+use std::ops::Range;
 use std::sync::Arc;
 use tonic::{Code, Status};
 use yard_common::ErrorCode;
@@ -39,6 +39,8 @@ use yard_core::checkpoints::{ManagedCheckpoint, PartLocation};
 use yard_core::state::{Job, State};
 use yard_proto::convert::page;
 use yard_proto::v1;
+use yard_runtime::archive::Manifest;
+use yard_runtime::download::join_relative;
 
 /// How many parts are asked for their file lists concurrently.
 const CONCURRENT_PARTS_MAX: usize = 4;
@@ -52,7 +54,7 @@ pub(crate) struct CheckpointFiles {
     is_snapshot: bool,
     /// The archives of all parts. A file's `part_index` is an index into this list.
     parts: Vec<PartLocation>,
-    tree: Arc<CheckpointTree>,
+    pub(crate) tree: Arc<CheckpointTree>,
     /// The requested path, relative to the checkpoint's root.
     path: String,
 }
@@ -106,7 +108,8 @@ impl Api {
         parts: &[PartLocation],
     ) -> Result<Arc<CheckpointTree>, Refusal> {
         let part_hashes: Vec<_> = parts.iter().map(|part| part.hash.0).collect();
-        if let Some(tree) = self.checkpoint_trees.get(&part_hashes) {
+        let key = Manifest::hash_of(part_hashes.as_flattened());
+        if let Some(tree) = self.checkpoint_trees.get(&key) {
             return Ok(tree);
         }
         let archives = checkpoint.parts.iter().filter_map(|part| part.archive.as_ref());
@@ -119,19 +122,18 @@ impl Api {
             );
             return Err(Refusal::without_error_code(Code::FailedPrecondition, message));
         }
-        let reads: Vec<_> = parts
-            .iter()
-            .map(|part| part_reader::read_manifest(self.clone(), user, part.clone()))
-            .collect();
+        let reads: Vec<_> =
+            parts.iter().map(|part| PartReader::new(self, user, part).read_manifest()).collect();
         let manifests: Vec<_> =
             stream::iter(reads).buffered(CONCURRENT_PARTS_MAX).try_collect().await?;
-        let merge =
-            move || CheckpointTree::merge(part_hashes, &manifests).map_err(io::Error::other);
+        let manifests: Vec<_> =
+            manifests.into_iter().zip(parts.iter().map(|it| it.is_shared)).collect();
+        let merge = move || CheckpointTree::merge(&manifests).map_err(io::Error::other);
         let tree = run_blocking(&*self.env, merge).await.map_err(|error| {
             let message = format!("cannot read the checkpoint's list of files: {error}");
             Refusal::without_error_code(Code::DataLoss, message)
         })?;
-        Ok(self.checkpoint_trees.insert(tree))
+        Ok(self.checkpoint_trees.insert(key, tree))
     }
 }
 
@@ -142,7 +144,7 @@ impl CheckpointFiles {
         view: &View,
         page: Option<&v1::Page>,
     ) -> Result<v1::ListFilesResponse, Refusal> {
-        let entries = directory_entries(&self.tree.manifest, &self.path)
+        let entries = directory_entries(&self.tree.list.manifest, &self.path)
             .ok_or_else(|| Refusal::not_found("directory", &self.path))?;
         let list = page_of(entries, page::after_key(page), page::rows_max(page));
         let next_key = list.entries.last().filter(|_| list.has_more).map(|last| last.name.clone());
@@ -153,6 +155,24 @@ impl CheckpointFiles {
             notes: self.notes(),
             is_snapshot: self.is_snapshot,
         })
+    }
+
+    /// Lists the requested directory recursively.
+    pub(crate) fn list_tree(self) -> Result<ResponseStream<v1::ListTreeResponse>, Refusal> {
+        list_manifest(self.tree, |tree: &CheckpointTree| &tree.list.manifest, &self.path)
+    }
+
+    /// Reads files below the requested directory.
+    pub(crate) fn read_files(
+        &self,
+        files: &[v1::RequestedFile],
+    ) -> ResponseStream<v1::ReadFilesResponse> {
+        let locate = |path: &str| {
+            let ArchivedFile { part_index, offset, content } =
+                self.tree.file(&join_relative(&self.path, path))?;
+            Some((part_index, content.sha256, offset..offset + content.len))
+        };
+        read_batch(files, locate, |index| PartReader::new(&self.api, self.user, &self.parts[index]))
     }
 
     /// Notes for the user about the checkpoint as a whole.
@@ -176,16 +196,27 @@ impl CheckpointFiles {
             // Even an empty range gets one message, which carries the file's size.
             return Ok(Box::pin(stream::iter([Ok(response(start, Bytes::new()))])));
         }
-        let part = self.parts[file.part_index].clone();
         let range = file.offset + start..file.offset + end;
-        let file = Some((Arc::clone(&self.tree), file));
-        let reader = PartReader::new(self.api.clone(), self.user, part, range, file);
-        let read_piece = move |(mut reader, offset): (PartReader, u64)| async move {
-            let Some(data) = reader.next_piece().await? else { return Ok(None) };
-            let next_offset = offset + data.len() as u64;
-            Ok::<_, Status>(Some((response(offset, data), (reader, next_offset))))
-        };
-        Ok(Box::pin(stream::try_unfold((reader, start), read_piece)))
+        let mut next_offset = start;
+        Ok(Box::pin(self.read_part(file.part_index, range, Some(file)).map_ok(move |data| {
+            let offset = next_offset;
+            next_offset += data.len() as u64;
+            response(offset, data)
+        })))
+    }
+
+    /// Streams a range of a part. A node verifies it only if it is in one `file`.
+    fn read_part(
+        &self,
+        part_index: usize,
+        range: Range<u64>,
+        file: Option<ArchivedFile>,
+    ) -> ResponseStream<Bytes> {
+        let mut reader = PartReader::new(&self.api, self.user, &self.parts[part_index]);
+        reader.seek(range, file.map(|file| (Arc::clone(&self.tree), file)));
+        Box::pin(stream::try_unfold(reader, |mut reader| async move {
+            Ok::<_, Status>(reader.next_piece().await?.map(|data| (data, reader)))
+        }))
     }
 }
 

@@ -1,16 +1,12 @@
 //! Serves a checkpoint as one archive, so that nodes download it like any other tree.
 
 use super::CheckpointFiles;
-use super::part_reader::{PartReader, label_of};
+use super::part_reader::label_of;
 use crate::api::shared::refusal::Refusal;
-use crate::checkpoint_tree::{ArchivedFile, MergedArchive};
-use crate::env::run_blocking;
+use crate::checkpoint_tree::{ArchivedFile, CheckpointTree};
 use crate::sessions::ResponseStream;
-use futures_util::{StreamExt, stream};
-use std::io;
+use futures_util::{StreamExt, TryStreamExt, stream};
 use std::ops::Range;
-use std::sync::Arc;
-use tonic::Status;
 use yard_common::limits::LOG_READ_BYTES_MAX;
 use yard_proto::internal::{ReadTreeRequest, TreePiece};
 
@@ -23,20 +19,13 @@ struct PartRange {
 }
 
 impl CheckpointFiles {
-    /// The whole checkpoint as one archive.
-    pub(crate) async fn archive(&self) -> Option<Arc<MergedArchive>> {
-        let tree = Arc::clone(&self.tree);
-        run_blocking(&*self.api.env, move || Ok::<_, io::Error>(tree.archive())).await.ok()?
-    }
-
-    /// Streams a range of that archive. The stream may continue past the end of the range.
+    /// Streams a range of the archive. The stream may continue past the end of the range.
     pub(crate) async fn read_archive(
         self,
-        archive: &MergedArchive,
         request: &ReadTreeRequest,
     ) -> Result<ResponseStream<TreePiece>, Refusal> {
-        let prefix = archive.prefix.slice(archive.prefix.len().min(request.start as usize)..);
-        let ranges = part_ranges(archive, request.start..request.end);
+        let prefix = self.tree.prefix.slice(self.tree.prefix.len().min(request.start as usize)..);
+        let ranges = part_ranges(&self.tree, request.start..request.end);
         if let [PartRange { part_index, range, .. }] = &ranges[..]
             && let part = &self.parts[*part_index]
             && part.is_durable
@@ -49,21 +38,14 @@ impl CheckpointFiles {
         let to_piece = |data| TreePiece { data, ..TreePiece::default() };
         let prefix_pieces = prefix.chunks(LOG_READ_BYTES_MAX).map(|data| prefix.slice_ref(data));
         let prefix_pieces: Vec<_> = prefix_pieces.map(to_piece).collect();
-        let read_range = move |PartRange { part_index, range, file }| {
-            let part = self.parts[part_index].clone();
-            let file = file.map(|file| (Arc::clone(&self.tree), file));
-            let reader = PartReader::new(self.api.clone(), self.user, part, range, file);
-            stream::try_unfold(reader, move |mut reader| async move {
-                Ok::<_, Status>(reader.next_piece().await?.map(|data| (to_piece(data), reader)))
-            })
-        };
-        let content_pieces = stream::iter(ranges).flat_map(read_range);
+        let read_range = move |it: PartRange| self.read_part(it.part_index, it.range, it.file);
+        let content_pieces = stream::iter(ranges).flat_map(read_range).map_ok(to_piece);
         Ok(Box::pin(stream::iter(prefix_pieces).map(Ok).chain(content_pieces)))
     }
 }
 
 /// Where the contents in a range of `archive` are stored. Adjacent ranges are joined.
-fn part_ranges(archive: &MergedArchive, range: Range<u64>) -> Vec<PartRange> {
+fn part_ranges(archive: &CheckpointTree, range: Range<u64>) -> Vec<PartRange> {
     let contents = &archive.contents;
     let first = contents.partition_point(|(start, file)| start + file.content.len <= range.start);
     let mut ranges: Vec<PartRange> = Vec::new();

@@ -8,14 +8,17 @@
 use crate::api::Api;
 use crate::api::jobs::files::{AGENT_MESSAGE_TIMEOUT, response_stream};
 use crate::api::shared::refusal::Refusal;
-use crate::api::shared::stored_files::{StoredTreeReader, output_request};
-use crate::bundles::CopyLabel;
-use crate::checkpoint_tree::{ArchivedFile, CheckpointTree, PartManifest};
+use crate::api::shared::stored_batches::ChunkReader;
+use crate::api::shared::stored_files::{StoredPath, StoredTreeReader};
+use crate::bundles::{CopyLabel, FileList};
+use crate::checkpoint_tree::{ArchivedFile, CheckpointTree};
+use crate::env::run_blocking;
 use crate::limits::{EVACUATED_LIST_BYTES_MAX, LOG_READ_BYTES_MAX};
 use crate::sessions::{ResponseStream, call_agent, call_agent_for_small_response};
 use bytes::{Bytes, BytesMut};
 use futures_util::StreamExt;
 use std::collections::VecDeque;
+use std::io;
 use std::ops::Range;
 use std::sync::Arc;
 use tonic::{Code, Status};
@@ -24,13 +27,11 @@ use yard_common::id::{NodeId, PrincipalId};
 use yard_core::checkpoints::{Holder, PartLocation, SharedArchiveId};
 use yard_proto::internal::agent_data_message::Payload as AgentPayload;
 use yard_proto::internal::coordinator_data_message::Payload as Request;
-use yard_proto::internal::{AssignmentRef, ReadCheckpointArchiveRequest};
-use yard_runtime::archive::{Manifest, manifest_byte_range};
+use yard_proto::internal::{ReadCheckpointArchiveRequest, ReadOutputResponse};
+use yard_runtime::archive::manifest_byte_range;
 
 /// How much of an archive is read first. That covers the manifest of most parts.
 const FIRST_READ_BYTES: u64 = 64 << 10;
-/// The size limit of an archive's manifest: the same as for the file list of an evacuated copy.
-const MANIFEST_BYTES_MAX: usize = EVACUATED_LIST_BYTES_MAX;
 /// A node sends an archive in pieces of at most this size.
 const PIECE_BYTES_MAX: usize = LOG_READ_BYTES_MAX;
 
@@ -62,19 +63,13 @@ enum Source {
     Node(Holder),
 }
 
-/// Reads the manifest of a part, and verifies its hash.
-pub(super) async fn read_manifest(
-    api: Api,
-    user: PrincipalId,
-    part: PartLocation,
-) -> Result<PartManifest, Refusal> {
-    // `read_manifest_once` sets the range, and verifies the data itself.
-    let mut reader = PartReader::new(api, user, part, 0..0, /* file */ None);
-    loop {
-        if let Some(manifest) = reader.read_manifest_once().await? {
-            return Ok(manifest);
-        }
-        reader.skip_source(&Status::not_found("its copy is damaged"));
+impl ChunkReader for PartReader {
+    const NEEDS_VERIFICATION: bool = true;
+
+    async fn read_chunk(&mut self, offset: u64) -> ReadOutputResponse {
+        self.seek(offset..offset.saturating_add(PIECE_BYTES_MAX as u64), /* file */ None);
+        let data = self.next_piece().await.ok().flatten().unwrap_or_default();
+        ReadOutputResponse { data, ..ReadOutputResponse::default() }
     }
 }
 
@@ -88,13 +83,7 @@ pub(super) fn label_of(part: &PartLocation) -> CopyLabel {
 }
 
 impl PartReader {
-    pub(super) fn new(
-        api: Api,
-        user: PrincipalId,
-        part: PartLocation,
-        range: Range<u64>,
-        file: Option<(Arc<CheckpointTree>, ArchivedFile)>,
-    ) -> PartReader {
+    pub(super) fn new(api: &Api, user: PrincipalId, part: &PartLocation) -> PartReader {
         // The first entry of `holders` is normally the node that saved the part. Try that node
         // last, since it may be training.
         let mut sources: VecDeque<_> =
@@ -102,26 +91,39 @@ impl PartReader {
         // Durable storage is the first choice for a durable part. Otherwise it is the last resort:
         // the part may become durable during the read, and its holders then delete their copies.
         sources.insert(if part.is_durable { 0 } else { sources.len() }, Source::DurableStorage);
-        let label = label_of(&part);
-        let assignment = AssignmentRef {
-            job_id: label.job.0,
-            task_index: label.task,
-            attempt: label.attempt.0,
-            ..AssignmentRef::default()
-        };
-        let request = output_request(label.node, &assignment, &label.name);
+        let stored_path = StoredPath::in_copy(&label_of(part), String::new());
         PartReader {
-            stored_copy: StoredTreeReader::new(&api, request),
-            api,
+            stored_copy: StoredTreeReader::of(api, &stored_path),
+            api: api.clone(),
             user,
-            part,
-            range,
-            file,
+            part: part.clone(),
+            range: 0..0,
+            file: None,
             sources,
             node_pieces: None,
             node_response_end: 0,
             failures: Vec::new(),
             has_transient_failure: false,
+        }
+    }
+
+    /// Selects the range to read, up to the end of the archive, and the file that contains it.
+    pub(super) fn seek(
+        &mut self,
+        range: Range<u64>,
+        file: Option<(Arc<CheckpointTree>, ArchivedFile)>,
+    ) {
+        self.range = range.start..range.end.min(self.part.size_bytes);
+        (self.file, self.node_pieces) = (file, None);
+    }
+
+    /// Reads the manifest of the part, and verifies its hash.
+    pub(super) async fn read_manifest(mut self) -> Result<FileList, Refusal> {
+        loop {
+            if let Some(manifest) = self.read_manifest_once().await? {
+                return Ok(manifest);
+            }
+            self.skip_source(&Status::not_found("its copy is damaged"));
         }
     }
 
@@ -148,24 +150,22 @@ impl PartReader {
     }
 
     /// Reads the manifest from the start. Returns `None` if it is damaged.
-    async fn read_manifest_once(&mut self) -> Result<Option<PartManifest>, Refusal> {
+    async fn read_manifest_once(&mut self) -> Result<Option<FileList>, Refusal> {
         let mut prefix = BytesMut::new();
         self.extend_prefix(&mut prefix, FIRST_READ_BYTES).await?;
-        let Ok(Some(range)) = manifest_byte_range(&prefix, MANIFEST_BYTES_MAX) else {
+        let Ok(Some(range)) = manifest_byte_range(&prefix, EVACUATED_LIST_BYTES_MAX) else {
             return Ok(None);
         };
         let data_offset = range.end as u64;
         self.extend_prefix(&mut prefix, data_offset).await?;
-        let bytes = prefix.get(range).filter(|bytes| Manifest::hash_of(bytes) == self.part.hash.0);
-        let is_shared = self.part.is_shared;
-        let bytes = bytes.map(Bytes::copy_from_slice);
-        Ok(bytes.map(|bytes| PartManifest { bytes, data_offset, is_shared }))
+        let parse = move || prefix.get(range).and_then(|bytes| FileList::parse(bytes, data_offset));
+        let list = run_blocking(&*self.api.env, move || Ok::<_, io::Error>(parse())).await;
+        Ok(list.ok().flatten().filter(|list| list.hash() == self.part.hash.0))
     }
 
     /// Reads until `prefix` has the first `len` bytes of the archive, or the whole archive.
     async fn extend_prefix(&mut self, prefix: &mut BytesMut, len: u64) -> Result<(), Refusal> {
-        self.range = prefix.len() as u64..len.min(self.part.size_bytes);
-        self.node_pieces = None;
+        self.seek(prefix.len() as u64..len, /* file */ None);
         while let Some(piece) = self.next_piece().await? {
             prefix.extend_from_slice(&piece);
         }
