@@ -48,6 +48,21 @@ pub fn capacity_percent_to_bytes(path: &Path, percent: u64) -> u64 {
     bytes / 100 * percent
 }
 
+/// Checks that the file system of `path` has `needed_bytes` in addition to the node's reserve.
+///
+/// # Errors
+/// `StorageFull`, with both sizes, if it has not.
+pub fn check_free_space(path: &Path, needed_bytes: u64) -> std::io::Result<()> {
+    let free_bytes = free_bytes_above_reserve(path, DISK_RESERVE_PERCENT);
+    if needed_bytes <= free_bytes {
+        return Ok(());
+    }
+    let (needed_mib, free_mib) = (needed_bytes.div_ceil(1 << 20), free_bytes >> 20);
+    let message =
+        format!("the disk is full: {needed_mib} MiB are needed, and {free_mib} MiB are free");
+    Err(std::io::Error::new(std::io::ErrorKind::StorageFull, message))
+}
+
 /// The free bytes in excess of a reserve of `percent` of the disk.
 pub fn free_bytes_above_reserve(path: &Path, percent: u32) -> u64 {
     let free_bytes = statvfs(path).map_or(0, |stat| stat.f_bavail.saturating_mul(stat.f_frsize));

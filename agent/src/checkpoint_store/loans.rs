@@ -15,10 +15,9 @@ use std::time::Duration;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
-use yard_agent_base::disk::free_bytes_above_reserve;
+use yard_agent_base::disk::check_free_space;
 use yard_agent_shim::checkpoints::borrowed::BORROWED_PREFIX;
 use yard_common::id::TaskId;
-use yard_common::limits::DISK_RESERVE_PERCENT;
 use yard_core::checkpoints::{NodeWork, PartLocation};
 use yard_runtime::digest::{Hash, hex};
 
@@ -174,7 +173,7 @@ impl ArchiveStore {
                 && (archive.has_deleted_file()
                     || archive.idle_time()
                         > IDLE_TIME_MAX * (1 + (archive.size_bytes >> 30) as u32))
-                && self.has_space_for(&archive)
+                && check_free_space(&self.directory, archive.size_bytes).is_ok()
             {
                 due.push((hash, archive));
             }
@@ -185,8 +184,8 @@ impl ArchiveStore {
 
     /// Turns a loan into an ordinary archive. After a failure, the job may overwrite its files.
     fn fill(&self, hash: Hash, archive: &Arc<StoredArchive>) {
-        let no_space = Err(io::ErrorKind::StorageFull.into());
-        let result = if self.has_space_for(archive) { archive.fill_holes() } else { no_space };
+        let result = check_free_space(&self.directory, archive.size_bytes)
+            .and_then(|()| archive.fill_holes());
         let mut loans = self.loans.lock();
         loans.filling_hashes.remove(&hash);
         if !loans.open.get(&hash).is_some_and(|open| Arc::ptr_eq(open, archive)) {
@@ -197,10 +196,6 @@ impl ArchiveStore {
         if let Err(error) = result.and_then(rename) {
             tracing::warn!(%error, "cannot copy the files of a checkpoint");
         }
-    }
-
-    fn has_space_for(&self, archive: &StoredArchive) -> bool {
-        archive.size_bytes <= free_bytes_above_reserve(&self.directory, DISK_RESERVE_PERCENT)
     }
 
     fn loan_path(&self, hash: &Hash) -> PathBuf {

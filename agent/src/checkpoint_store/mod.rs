@@ -18,7 +18,7 @@ pub(crate) use stored::StoredArchive;
 use futures_util::StreamExt;
 use futures_util::stream::BoxStream;
 use nix::fcntl::OFlag;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, DirBuilder, File, Permissions};
 use std::io;
@@ -127,7 +127,7 @@ impl ArchiveStore {
 
     /// Protects archives that the capture of a part may reuse, and returns the intact ones.
     pub(crate) fn reserve(&self, part: PartId, mut hashes: Vec<Hash>) -> Vec<Hash> {
-        let mut captured_hashes = self.lock_captured_hashes();
+        let mut captured_hashes = self.captured_hashes.lock();
         hashes.retain(|hash| self.is_intact(hash));
         let reserved = captured_hashes.entry(part).or_default();
         reserved.extend(&hashes);
@@ -144,7 +144,7 @@ impl ArchiveStore {
         new: NewArchives,
         hashes: Vec<Hash>,
     ) -> io::Result<bool> {
-        self.lock_captured_hashes().insert(part, hashes.clone());
+        self.captured_hashes.lock().insert(part, hashes.clone());
         let store = Arc::clone(self);
         let add_all = move || {
             for hash in hashes {
@@ -257,7 +257,7 @@ impl ArchiveStore {
         let Ok(Ok(names)) = spawn_blocking(list_names).await else { return };
         // Hold the lock until the end, or a new capture with the hash of an unneeded archive could
         // be deleted.
-        let mut captured_hashes = self.lock_captured_hashes();
+        let mut captured_hashes = self.captured_hashes.lock();
         captured_hashes.retain(|part, _| needed_parts.contains(part));
         needed_hashes.extend(captured_hashes.values().flatten());
         self.intact_hashes.lock().retain(|hash| needed_hashes.contains(hash));
@@ -299,10 +299,6 @@ impl ArchiveStore {
     fn new_temporary_path(&self) -> io::Result<PathBuf> {
         DirBuilder::new().recursive(true).mode(0o700).create(&self.directory)?;
         Ok(self.directory.join(format!("{}{:016x}", self.temporary_prefix, rand::random::<u64>())))
-    }
-
-    fn lock_captured_hashes(&self) -> MutexGuard<'_, BTreeMap<PartId, Vec<Hash>>> {
-        self.captured_hashes.lock()
     }
 }
 

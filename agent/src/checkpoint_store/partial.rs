@@ -15,7 +15,6 @@ use std::time::{Duration, Instant};
 use tokio::sync::OwnedMutexGuard;
 use yard_agent_base::disk;
 use yard_common::id::TaskId;
-use yard_common::limits::DISK_RESERVE_PERCENT;
 use yard_runtime::digest::{Hash, hex};
 
 /// How long an entry is kept after its last use.
@@ -82,8 +81,7 @@ impl ArchiveStore {
     pub(crate) fn check_space(&self, total_bytes: u64, partials: &[&Partial]) -> io::Result<()> {
         let used_bytes: u64 = partials.iter().map(|partial| partial.allocated_bytes()).sum();
         let needed_bytes = total_bytes.saturating_sub(used_bytes);
-        let free_bytes = || disk::free_bytes_above_reserve(&self.directory, DISK_RESERVE_PERCENT);
-        if needed_bytes > free_bytes() {
+        if disk::check_free_space(&self.directory, needed_bytes).is_err() {
             for (name, last_use) in self.retained.0.lock().iter() {
                 if is_download(name) && last_use.try_lock().is_ok() {
                     let path = self.directory.join(name);
@@ -91,14 +89,7 @@ impl ArchiveStore {
                 }
             }
         }
-        let free_bytes = free_bytes();
-        if needed_bytes <= free_bytes {
-            return Ok(());
-        }
-        let (needed_mib, free_mib) = (needed_bytes.div_ceil(1 << 20), free_bytes >> 20);
-        let message =
-            format!("it needs {needed_mib} MiB of disk space, and {free_mib} MiB are free");
-        Err(io::Error::new(io::ErrorKind::StorageFull, message))
+        disk::check_free_space(&self.directory, needed_bytes)
     }
 
     async fn claim(&self, name: String) -> io::Result<Partial> {

@@ -12,7 +12,7 @@ use std::process::Stdio;
 use std::time::{Duration, SystemTime};
 use tokio::io::AsyncWriteExt;
 use tokio::process::Command;
-use yard_agent_base::account::{self, AccountPolicyRef, encode_account_argument};
+use yard_agent_base::account::encode_account_argument;
 use yard_agent_base::paths::Paths;
 use yard_agent_base::shim_dir::{
     CAPTURE_STATE_DIR, CAPTURED_PART_FILE, LAST_SAVE_FILE, MANAGED_CHECKPOINT_DIR, SHIM_INPUT_FILE,
@@ -118,17 +118,9 @@ impl CheckpointDirectory {
 
     /// Creates the directory unless an earlier agent did, and makes the job's user its owner.
     pub(crate) fn create(&self) -> io::Result<()> {
-        let settings = &self.shim_input.settings;
         // Check here that jobs may run as this account. The shim does so too, but only later, and
         // `yard checkpoint-archive` may switch to the account before that.
-        let policy = AccountPolicyRef {
-            node: &settings.node_name,
-            allows_agent_account: settings.runs_jobs_as_agent,
-            root_logins: &settings.root_logins,
-            dropped_groups: &settings.dropped_groups,
-        };
-        let login = self.shim_input.assignment.login.as_deref();
-        let account = account::resolve_with_policy_ref(login, &policy).map_err(io::Error::other)?;
+        let account = self.shim_input.resolve_account().map_err(io::Error::other)?;
         let state_directory = self.first_snapshot_name.is_none().then_some(CAPTURE_STATE_DIR);
         for name in [MANAGED_CHECKPOINT_DIR].into_iter().chain(state_directory) {
             let path = self.shim_dir.join(name);
@@ -138,10 +130,11 @@ impl CheckpointDirectory {
         Ok(())
     }
 
-    /// Whether scans may find anything. A job that reports has no late files before a capture.
+    /// Whether scans may find anything. Before its first capture, a job that reports has no late
+    /// files, and only a gang may need a warning.
     pub(crate) fn needs_scans(&self) -> bool {
-        let is_path = self.first_snapshot_name.is_some();
-        self.shim_dir.join(if is_path { SNAPSHOT_PLAN_FILE } else { CAPTURED_PART_FILE }).exists()
+        let is_early = self.first_snapshot_name.is_some() || self.node_count() > 1;
+        self.shim_dir.join(if is_early { SNAPSHOT_PLAN_FILE } else { CAPTURED_PART_FILE }).exists()
     }
 
     pub(crate) fn assignment(&self) -> AssignmentId {
@@ -170,13 +163,6 @@ impl CheckpointDirectory {
     pub(crate) fn record_save(&self) {
         let file = File::create(self.shim_dir.join(LAST_SAVE_FILE));
         let _ = file.and_then(|file| file.set_modified(SystemTime::now()));
-    }
-
-    /// Whether large files are hashed in chunks, because all who may read them can verify those.
-    fn uses_chunks(&self) -> bool {
-        let assignment = &self.shim_input.assignment;
-        let settings = assignment.launch.as_ref().and_then(|launch| launch.managed_checkpoints());
-        settings.is_some_and(|settings| settings.may_use_chunks)
     }
 
     /// When this node's shim accepted the checkpoint report of `step`. That time is earlier and
@@ -218,19 +204,12 @@ impl CheckpointDirectory {
                 reported_at: accepted_at.unwrap_or(committed_at),
             }
         });
-        // All agents that can verify chunks can also restore shared archives.
-        let may_share = self.uses_chunks() || self.first_snapshot_name.is_some();
         CaptureInput {
             report,
             has_succeeded: request.has_succeeded,
             obsolete_directories: request.obsolete_directories.clone().unwrap_or_default(),
             kept_steps: request.kept_steps.clone().unwrap_or_default(),
-            shared_count_max: if may_share {
-                SharedArchive::count_max(self.node_count())
-            } else {
-                0
-            },
-            uses_chunks: self.uses_chunks(),
+            shared_count_max: SharedArchive::count_max(self.node_count()),
             ..CaptureInput::default()
         }
     }

@@ -15,6 +15,7 @@ pub(crate) mod download;
 pub(crate) mod watch;
 
 pub(crate) use directory::{CheckpointDirectory, report_event, run_archive_program};
+pub(crate) use yard_core::checkpoints::to_cause;
 
 use crate::checkpoint_store::{ArchiveStore, NewArchives};
 use crate::cluster::{Cluster, link};
@@ -165,9 +166,4 @@ pub(crate) async fn report(cluster: &Cluster, event: CheckpointEvent) {
 
 pub(crate) async fn report_part_event(cluster: &Cluster, part: PartId, event: PartEvent) {
     report(cluster, CheckpointEvent::Part(part, event)).await;
-}
-
-/// Truncates a message to the length limit of an event's cause.
-pub(crate) fn to_cause(message: &str) -> Box<str> {
-    message[..message.floor_char_boundary(yard_core::limits::REASON_BYTES_MAX)].into()
 }

@@ -82,6 +82,17 @@ impl Cluster {
         client.map_err(|error| error.to_string())
     }
 
+    /// A client with a connection of its own to a coordinator, through a relay if necessary.
+    pub(crate) fn new_client(
+        &self,
+        member: MemberId,
+        address: &str,
+    ) -> Result<link::Client, tonic::Status> {
+        let relay_address = self.relay_address_for(address);
+        link::client_for_member(relay_address.as_deref(), member, address, &self.tls)
+            .map_err(|error| tonic::Status::unavailable(error.to_string()))
+    }
+
     /// The address of a coordinator that can relay connections to `address`. Returns `None` if
     /// `address` is directly reachable, or if all other coordinators are unreachable too.
     pub(crate) fn relay_address_for(&self, address: &str) -> Option<String> {

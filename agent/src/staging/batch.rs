@@ -24,7 +24,6 @@ use tokio::net::{UnixListener, UnixStream};
 use tokio::time::{sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
 use tonic::Code;
-use yard_agent_base::account::{self, AccountPolicyRef};
 use yard_agent_base::paths::parse_assignment_tag;
 use yard_agent_base::shim_dir::{BATCH_OUTBOX_DIR, BATCH_STORAGE_SOCKET, SHIM_INPUT_FILE};
 use yard_agent_base::wire::short_socket_path;
@@ -120,21 +119,15 @@ impl BatchServers {
 
     /// Creates a worker's outbox and socket, and serves its requests.
     fn start(&self, shim_input: &ShimInput) -> Result<(), StartFailure> {
-        let ShimInput { id, assignment, settings, chain, .. } = shim_input;
+        let ShimInput { id, assignment, chain, .. } = shim_input;
         let (Some((index, attempt)), Some(launch)) = (chain.tasks().next(), &assignment.launch)
         else {
             return Ok(());
         };
         // The shim checks the job's Unix account only later. Check the account here too, before it
         // becomes the owner of the outbox and the socket.
-        let policy = AccountPolicyRef {
-            node: &settings.node_name,
-            allows_agent_account: settings.runs_jobs_as_agent,
-            root_logins: &settings.root_logins,
-            dropped_groups: &settings.dropped_groups,
-        };
-        let login = assignment.login.as_deref();
-        let account = account::resolve_with_policy_ref(login, &policy)
+        let account = shim_input
+            .resolve_account()
             .map_err(|error| StartFailure { step: error.step(), reason: error.to_string() })?;
         let shim_dir = self.session.paths.shim_dir(*id);
         let listen = || -> io::Result<UnixListener> {
@@ -159,7 +152,7 @@ impl BatchServers {
             id: *id,
             task: TaskId { job: assignment.job, index },
             attempt,
-            login: login.unwrap_or_default().into(),
+            login: assignment.login.as_deref().unwrap_or_default().into(),
             retention_ms: launch.logs.retention_ms.min(FINISHED_JOB_RETENTION_MS),
         };
         self.lock_tokio_tasks()

@@ -13,6 +13,7 @@ use crate::checkpoints::watch::Watcher;
 use crate::checkpoints::{self, CheckpointDirectory};
 use crate::cluster::link;
 use crate::driver::StartFailure;
+use std::fmt::Display;
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -21,15 +22,13 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
 use yard_agent_base::shim_dir::RECORD_FILE;
 use yard_agent_shim::checkpoints::program::Request;
-use yard_agent_shim::checkpoints::{
-    Directories, News, ResumeNotes, UnpackInput, Unpacked, write_resume_choice,
-};
+use yard_agent_shim::checkpoints::{Directories, News, ResumeChoice, UnpackInput, Unpacked};
 use yard_agent_shim::shim::record::RecordedState;
 use yard_common::ExitCause;
 use yard_common::cause::PrepareStep;
 use yard_convert::wire::Payload;
 use yard_core::checkpoints::{
-    CheckpointEvent, NodeWork, ResumePlan, ResumePoint, SaveStatus, SkipReason,
+    CheckpointEvent, ManagedAssignment, NodeWork, ResumePlan, ResumePoint, SaveStatus, SkipReason,
 };
 use yard_core::launch::LaunchSpec;
 use yard_proto::internal::GetResumePlanRequest;
@@ -55,11 +54,6 @@ pub(super) struct CheckpointStage;
 /// Scans a job's `checkpoint.path` and its outputs once more, before the outputs are collected.
 pub(super) struct LastScanStage;
 
-/// Why the job that `checkpoint.from` names provides no checkpoint.
-#[derive(Debug, thiserror::Error)]
-#[error("checkpoint.from: {0}")]
-struct CheckpointFromError(String);
-
 impl Stage for CheckpointStage {
     fn name(&self) -> &'static str {
         NAME
@@ -82,7 +76,7 @@ impl Stage for CheckpointStage {
                 step: PrepareStep::Account,
                 reason: error.to_string(),
             };
-            let directory = directory_of(staged).map_err(|error| transient_failure(&error))?;
+            let directory = directory_of(staged).map_err(transient_failure)?;
             directory.create().map_err(account_failure)?;
             // The user may be unable to enter the agent's data directory. No checkpoint could then
             // be copied, although the job sees the directory through its mount.
@@ -97,9 +91,7 @@ impl Stage for CheckpointStage {
             })?;
             let progress = staged.context.checkpoints.track_download(staged.shim_input.id, NAME);
             let restore = restore(staged, &directory, &progress);
-            renewing_timeout(staged, &progress, restore)
-                .await
-                .map_err(|error| restore_failure(&error))
+            renewing_timeout(staged, &progress, restore).await
         })
     }
 
@@ -158,21 +150,8 @@ impl Stage for LastScanStage {
 /// the outputs have no fragments of them.
 async fn repeat_last_deletions(staged: &StagedAssignment, directory: &CheckpointDirectory) {
     report_exit(staged).await;
-    let directories_in = |work: &Option<NodeWork>| {
-        let mut assignments = work.as_ref()?.assignments.iter();
-        match assignments.find(|listed| listed.id == staged.shim_input.id) {
-            Some(listed) if listed.save_status == SaveStatus::RanksRunning => None,
-            listed => {
-                Some(listed.and_then(|it| it.obsolete_directories.clone()).unwrap_or_default())
-            }
-        }
-    };
-    let mut work_rx = staged.context.checkpoints.work.subscribe();
-    let directories = work_rx
-        .wait_for(|work| directories_in(work).is_some())
-        .await
-        .ok()
-        .and_then(|work| directories_in(&work));
+    let listed = wait_while(staged, |status| status == SaveStatus::RanksRunning).await;
+    let directories = listed.and_then(|listed| listed.obsolete_directories);
     if let Some(directories) = directories.filter(|directories| !directories.is_empty())
         && let Err(error) = directory.run::<()>(&Request::Prune(directories), None).await
     {
@@ -202,23 +181,25 @@ async fn report_exit(staged: &StagedAssignment) {
 
 /// Reports that the ranks have exited, and waits until the attempt's last checkpoint is copied.
 async fn wait_until_copied(staged: &StagedAssignment) {
-    let (context, assignment) = (&staged.context, staged.shim_input.id);
     report_exit(staged).await;
-
-    // The leader lists an assignment in `NodeWork` until its attempt has ended, so an
-    // unlisted assignment is done.
-    let status_in = |work: &Option<NodeWork>| {
-        let mut assignments = work.as_ref()?.assignments.iter();
-        let listed = assignments.find(|listed| listed.id == assignment);
-        Some(listed.map_or(SaveStatus::Done, |listed| listed.save_status))
-    };
-    let mut work_rx = context.checkpoints.work.subscribe();
-    let has_gang_exited = |work: &Option<NodeWork>| {
-        status_in(work).is_some_and(|status| status != SaveStatus::RanksRunning)
-    };
-    if timeout(GANG_EXIT_TIMEOUT, work_rx.wait_for(has_gang_exited)).await.is_ok() {
-        let _ = work_rx.wait_for(|work| status_in(work) == Some(SaveStatus::Done)).await;
+    let gang_exit = wait_while(staged, |status| status == SaveStatus::RanksRunning);
+    if timeout(GANG_EXIT_TIMEOUT, gang_exit).await.is_ok() {
+        wait_while(staged, |status| status != SaveStatus::Done).await;
     }
+}
+
+/// Waits while the attempt has such a status, and returns the assignment's entry in the node's
+/// work. The leader lists an assignment until its attempt has ended, so an unlisted one is done.
+async fn wait_while(
+    staged: &StagedAssignment,
+    is_waiting: impl Fn(SaveStatus) -> bool,
+) -> Option<ManagedAssignment> {
+    let find =
+        |work: &NodeWork| work.assignments.iter().find(|it| it.id == staged.shim_input.id).cloned();
+    let is_over = |work: &NodeWork| find(work).is_none_or(|it| !is_waiting(it.save_status));
+    let mut work_rx = staged.context.checkpoints.work.subscribe();
+    let work = work_rx.wait_for(|work| work.as_ref().is_some_and(is_over)).await.ok()?;
+    find(work.as_ref()?)
 }
 
 /// The request for the last scan.
@@ -234,18 +215,8 @@ fn directory_of(staged: &StagedAssignment) -> io::Result<CheckpointDirectory> {
 }
 
 /// A failure that another attempt may avoid. Failures of the step `Mount` are not the job's fault.
-fn transient_failure(error: &io::Error) -> StartFailure {
+fn transient_failure(error: impl Display) -> StartFailure {
     StartFailure { step: PrepareStep::Mount, reason: error.to_string() }
-}
-
-/// Converts the error of a restore. A [`CheckpointFromError`] is the job's fault, so it is reported
-/// as a failure of the prepare step `Setup`. Any other error is transient.
-fn restore_failure(error: &io::Error) -> StartFailure {
-    if error.get_ref().is_some_and(|cause| cause.is::<CheckpointFromError>()) {
-        StartFailure { step: PrepareStep::Setup, reason: error.to_string() }
-    } else {
-        transient_failure(error)
-    }
 }
 
 /// Restores the attempt's checkpoint, if it has one, and records the result for the shim.
@@ -253,7 +224,7 @@ async fn restore(
     staged: &StagedAssignment,
     directory: &CheckpointDirectory,
     progress: &Arc<Progress>,
-) -> io::Result<()> {
+) -> Result<(), StartFailure> {
     let mut files = FileRestore::new(staged, directory, progress);
     let mut unpacked = None;
     let mut most_bytes = 0;
@@ -262,7 +233,7 @@ async fn restore(
     let mut has_waited = false;
     let plan = loop {
         // Ask again for each try, since copies appear and disappear.
-        let plan = request_plan(staged).await?;
+        let plan = request_plan(staged).await.map_err(transient_failure)?;
         if let Some(reason) = &plan.wait_reason {
             if !has_waited && staged.shim_input.assignment.node_rank == 0 {
                 directory.print_progress(reason);
@@ -273,10 +244,12 @@ async fn restore(
             continue;
         }
         if let Some(problem) = plan.source_problem {
-            return Err(io::Error::other(CheckpointFromError(problem)));
+            // Failures of the step `Setup` are the job's fault.
+            let reason = format!("checkpoint.from: {problem}");
+            return Err(StartFailure { step: PrepareStep::Setup, reason });
         }
         if plan.is_chosen_unavailable || Instant::now() > deadline {
-            return Err(io::Error::other(format!("cannot restore the checkpoint: {last_cause}")));
+            return Err(transient_failure(format!("cannot restore the checkpoint: {last_cause}")));
         }
         let Some(point) = &plan.checkpoint else { break plan };
         match files
@@ -293,7 +266,7 @@ async fn restore(
             Err(DownloadError::Local(error)) => {
                 let message =
                     format!("cannot restore the checkpoint of step {}: {error}", point.step);
-                return Err(io::Error::other(message));
+                return Err(transient_failure(message));
             }
         }
         let done_bytes = progress.done_bytes.load(Ordering::Relaxed);
@@ -305,10 +278,7 @@ async fn restore(
         }
         sleep(RESTORE_RETRY_DELAY).await;
     };
-    if let Some(attempt) = &plan.signed_attempt {
-        interrupted_checkpoint::store_signed_attempt(&staged.shim_dir, attempt)?;
-    }
-    finish_restore(staged, directory, &plan, unpacked)
+    finish_restore(staged, directory, &plan, unpacked).map_err(transient_failure)
 }
 
 /// Records for the shim what the attempt resumes from, with the notes for the user.
@@ -318,17 +288,25 @@ fn finish_restore(
     plan: &ResumePlan,
     unpacked: Option<Unpacked>,
 ) -> io::Result<()> {
+    if let Some(attempt) = &plan.signed_attempt {
+        interrupted_checkpoint::store_signed_attempt(&staged.shim_dir, attempt)?;
+    }
     let resume_from = plan.checkpoint.as_ref().zip(unpacked.as_ref()).map(|(point, unpacked)| {
         let path = subdirectory_for(directory, point).join(&unpacked.resume_path);
         (path.components().as_path().to_string_lossy().into(), point.step)
     });
-    let mut notes = ResumeNotes::default();
+    let mut choice = ResumeChoice {
+        resume_from,
+        is_from_other_job: plan.source.is_some(),
+        has_other_job_succeeded: plan.has_source_succeeded,
+        ..ResumeChoice::default()
+    };
     if staged.shim_input.assignment.node_rank == 0 {
         let attempt = staged.shim_input.chain.tasks().next().map_or(1, |(_, attempt)| attempt.0);
         let conflict = unpacked.and_then(|unpacked| unpacked.conflict);
-        notes = resume_notes(attempt, plan, directory.first_snapshot_name.is_some(), conflict);
+        add_notes(&mut choice, attempt, plan, directory.first_snapshot_name.is_some(), conflict);
     }
-    write_resume_choice(&staged.shim_dir, resume_from, plan, notes)
+    choice.write(&staged.shim_dir)
 }
 
 /// Where a checkpoint is unpacked, below the restore directory. For a job with `checkpoint.path`,
@@ -344,14 +322,15 @@ async fn request_plan(staged: &StagedAssignment) -> io::Result<ResumePlan> {
     ResumePlan::from_payload(&response.map_err(io::Error::other)?.plan).map_err(io::Error::other)
 }
 
-/// The notes for the user on where an attempt starts. `plan.source` is the task that
+/// Adds the notes for the user on where an attempt starts. `plan.source` is the task that
 /// `checkpoint.from` names.
-fn resume_notes(
+fn add_notes(
+    choice: &mut ResumeChoice,
     attempt: u32,
     plan: &ResumePlan,
     has_snapshots: bool,
     conflict: Option<PathBuf>,
-) -> ResumeNotes {
+) {
     let of_other_job = plan.source.as_ref().map(|task| format!(" of {task}")).unwrap_or_default();
     let noun = |is_snapshot| if is_snapshot { "snapshot" } else { "step" };
     let start = match &plan.checkpoint {
@@ -370,7 +349,7 @@ fn resume_notes(
     let unavailable_cause = plan
         .unavailable_step
         .map(|step| format!("no copy of {} {step} is reachable", noun(has_snapshots)));
-    let fallback_warning = match unavailable_cause.or(skip_cause) {
+    choice.fallback_warning = match unavailable_cause.or(skip_cause) {
         Some(cause) => Some(warning(&cause)),
         None if plan.checkpoint.is_some() => None,
         None if plan.source.is_some() => {
@@ -385,7 +364,7 @@ fn resume_notes(
         )),
         None => None,
     };
-    let is_plain_resume = plan.checkpoint.is_some() && fallback_warning.is_none();
+    let is_plain_resume = plan.checkpoint.is_some() && choice.fallback_warning.is_none();
     let start_note = is_plain_resume.then(|| format!("attempt {attempt} {start}"));
     let conflict_note = conflict.map(|path| {
         format!(
@@ -394,5 +373,5 @@ fn resume_notes(
             path.display()
         )
     });
-    ResumeNotes { fallback_warning, others: start_note.into_iter().chain(conflict_note).collect() }
+    choice.notes.extend(start_note.into_iter().chain(conflict_note));
 }

@@ -267,9 +267,7 @@ impl FailoverClient {
         let coordinator = coordinators.get(index % coordinators.len().max(1));
         let (id, address) =
             coordinator.ok_or_else(|| Status::unavailable("no coordinator is known"))?;
-        let relay = self.cluster.relay_address_for(address);
-        let client = link::client_for_member(relay.as_deref(), *id, address, &self.cluster.tls);
-        let client = client.map_err(|error| Status::unavailable(error.to_string()))?;
+        let client = self.cluster.new_client(*id, address)?;
         Ok(current.insert(client).clone())
     }
 }

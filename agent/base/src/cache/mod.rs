@@ -35,7 +35,9 @@ pub mod trees;
 pub use entry::{COMPLETE_MARKER, LockedEntry};
 pub use eviction::{CacheManager, run_eviction_loop};
 pub use locality::record_locality_key;
-pub use request::{ResponseWriter, keys_in_use, read_request, read_response, write_request};
+pub use request::{
+    ResponseWriter, keys_in_use, read_request, read_response, write_request, write_request_file,
+};
 
 use crate::account::Account;
 use crate::own_files::{CACHE_ENTRIES, CACHE_KIND};

@@ -13,7 +13,7 @@ use std::fs::{File, OpenOptions};
 use std::io::{self, Read, Seek, Write};
 use std::os::fd::AsFd;
 use std::os::unix::fs::OpenOptionsExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 /// The size limit for reading a response. A valid response is far smaller: it has only a few lines
 /// for each input or package environment.
@@ -25,7 +25,11 @@ pub fn write_request(
     kind: CacheKind,
     request: &impl Encode<()>,
 ) -> Result<File, PrepareError> {
-    let path = shim_dir.join(kind.name());
+    write_request_file(shim_dir.join(kind.name()), request)
+}
+
+/// Like [`write_request`], for a program that fills no cache.
+pub fn write_request_file(path: PathBuf, request: &impl Encode<()>) -> Result<File, PrepareError> {
     let bytes = minicbor::to_vec(request).expect("writing to memory does not fail");
     let mut options = OpenOptions::new();
     let file = options.read(true).write(true).create(true).truncate(true).mode(0o600).open(&path);

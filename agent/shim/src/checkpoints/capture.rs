@@ -3,8 +3,8 @@
 //! **Invariant.** A part has the save's own files as they were at one moment, or the capture fails.
 //! The processes that update a file in place are frozen while it is copied.
 
-use super::archive::part::{self, Destination, PartFiles};
-use super::archive::writer::ArchiveWriter;
+use super::archive::part;
+use super::archive::writer::{ArchiveWriter, SourceFile};
 use super::files::listing::{Entry, Listing};
 use super::files::plan::Plan;
 use super::files::writers::{self, Freeze, Writers};
@@ -39,14 +39,12 @@ pub struct CaptureInput {
     pub has_succeeded: bool,
     /// The directories of old saves to delete first, since the job has on the first node.
     pub obsolete_directories: Vec<Box<str>>,
-    /// For a pattern, the steps that the first node still has, if this is another node.
+    /// For a format, the steps that the first node still has, if this is another node.
     pub kept_steps: Vec<u64>,
     /// How many shared archives the part may have.
     pub shared_count_max: usize,
     /// The shared archives that the node has, and that need not be written again.
     pub reusable_hashes: Vec<Hash>,
-    /// Whether large files are hashed in chunks.
-    pub uses_chunks: bool,
     /// Whether large files may be [`super::borrowed`] instead of being copied.
     pub may_borrow: bool,
 }
@@ -72,7 +70,7 @@ pub enum CaptureOutcome {
 struct Staged {
     part_save: PartSave,
     selection: Selection,
-    files: PartFiles,
+    files: Vec<SourceFile>,
     checksum: u32,
     sequence: u64,
     has_exited: bool,
@@ -130,16 +128,15 @@ fn try_capture(
     };
     let mut rank_file_count = 0;
     if let Some(report) = &input.report {
-        let own = files.files.iter().filter(|file| file.name.starts_with(&report.path));
+        let own = files.iter().filter(|file| file.name.starts_with(&report.path));
         rank_file_count =
             own.filter(|it| layout::is_rank_file(layout::file_name(&it.name))).count();
     }
     let required_rank_file_count = required_rank_file_count(plan, input.report.as_ref());
-    let CaptureInput { uses_chunks, may_borrow, ref reusable_hashes, .. } = *input;
-    let writer = ArchiveWriter { directory, uses_chunks, may_borrow };
-    let entries = (&selection.directories_and_links(plan)[..], files);
-    let destination = Destination { writer, reusable_hashes };
-    let archive = part::write_part(entries, input.shared_count_max, &store.directory, destination)?;
+    let CaptureInput { may_borrow, shared_count_max, ref reusable_hashes, .. } = *input;
+    let writer = ArchiveWriter { directory, may_borrow, shared_count_max, reusable_hashes };
+    let entries = selection.directories_and_links(plan);
+    let archive = part::write_part(&entries, files, &store.directory, writer)?;
     store.update(|state| {
         // The cluster accepts no announcement of late files during a capture, and the ranks' last
         // files cannot wait for another.
@@ -154,9 +151,6 @@ fn try_capture(
         state.late_files.record_capture(save, selection.keys);
         Ok(())
     })?;
-    for report in input.report.iter().filter(|report| !report.is_reporter) {
-        pruning::delete_orphaned_shards(plan, report.step);
-    }
     if let Some(save) = &mut part_save.save {
         save.age_ms += clock().saturating_sub(scanned_at_ms);
     }

@@ -37,7 +37,7 @@ mod watch;
 pub use archive::borrowed;
 pub use archive::unpack::{MANIFEST_SUFFIX, UnpackInput, Unpacked, unpack_order};
 pub use capture::{CaptureInput, CaptureOutcome};
-pub use discovery::{ResumeNotes, restored_at, resume_main, watch_main, write_resume_choice};
+pub use discovery::{ResumeChoice, Storage, restored_at, resume_main, watch_main};
 pub(crate) use files::plan::HIDDEN_OUTPUTS_NAME;
 pub use files::plan::{Directories, OUTPUTS_NAME, Plan, Root, name_of};
 pub use trigger::report::Report;

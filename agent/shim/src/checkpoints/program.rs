@@ -43,9 +43,10 @@ pub enum Request {
     },
     /// Deletes the directories that the first node has deleted. The response is empty.
     Prune(Vec<Box<str>>),
-    /// Searches the working directory of a job without checkpoints for a model that was saved after
-    /// a time, in milliseconds since 1970. The response is its path in that directory, if any.
-    FindUnpreservedModel(PathBuf, u64),
+    /// Searches the working directory of a job that has no save yet for a model outside its
+    /// preserved paths. A job without a plan needs its start, in milliseconds since 1970. The
+    /// response, if any, is the model's path there, and the `checkpoint.path` that preserves it.
+    FindUnpreservedModel(PathBuf, Option<u64>),
 }
 
 /// Runs the program, whose input is a shim directory and a [`Request`].
@@ -118,8 +119,18 @@ fn run(account_argument: &str) -> io::Result<serde_json::Value> {
             serde_json::to_value(store.plan()?.map_or(Ok(()), prune)?)?
         }
         Request::FindUnpreservedModel(workdir, since_wall_ms) => {
-            let model = unpreserved::find_model(&workdir, &[], since_wall_ms);
-            serde_json::to_value(model.as_deref().map(Path::to_string_lossy))?
+            let plan = store.plan()?;
+            let since_wall_ms = match plan {
+                Some(_) => store.update(|it| Ok((!it.has_save()).then_some(it.started_wall_ms)))?,
+                None => since_wall_ms,
+            };
+            let preserved: Vec<&Path> =
+                plan.iter().flat_map(|plan| &plan.roots).map(|it| &*it.on_node).collect();
+            let model =
+                since_wall_ms.and_then(|ms| unpreserved::find_model(&workdir, &preserved, ms));
+            let describe =
+                |it: PathBuf| (it.display().to_string(), unpreserved::suggested_path(&it));
+            serde_json::to_value(model.map(describe))?
         }
     })
 }

@@ -5,14 +5,14 @@ use super::files::layout::{self, Candidate};
 use super::files::names;
 use super::files::plan::Plan;
 use super::state::Store;
+use std::path::PathBuf;
 use std::{fs, io};
-use yard_common::spec::policy::CheckpointFormat;
 use yard_core::checkpoints::KEPT_STEPS_MAX;
 
-/// For a pattern, the steps of the checkpoint at `step` and of the newest earlier ones, highest
-/// first. Empty if this node has no entry that matches for that checkpoint.
+/// For a `checkpoint.format`, the steps of the checkpoint at `step` and of the newest earlier ones,
+/// highest first. Empty if this node has no entry that matches for that checkpoint.
 pub(super) fn kept_steps(plan: &Plan, step: u64) -> Vec<u64> {
-    let steps = pattern_matches(plan).into_iter().filter_map(|candidate| candidate.step);
+    let steps = numbered_checkpoints(plan).into_iter().map(|(step, _)| step);
     let steps: Vec<u64> = steps.filter(|other| *other <= step).take(KEPT_STEPS_MAX).collect();
     if steps.first() == Some(&step) { steps } else { Vec::new() }
 }
@@ -22,23 +22,9 @@ pub(super) fn delete_pruned(plan: &Plan, current_step: u64, kept_steps: &[u64]) 
     let Some((&newest, &oldest)) = kept_steps.first().zip(kept_steps.last()) else { return };
     let first_known_step = if kept_steps.len() < KEPT_STEPS_MAX { 0 } else { oldest };
     let known_steps = first_known_step..newest.min(current_step);
-    for Candidate { step, path, .. } in pattern_matches(plan) {
-        if step.is_some_and(|step| known_steps.contains(&step) && !kept_steps.contains(&step)) {
+    for (step, path) in numbered_checkpoints(plan) {
+        if known_steps.contains(&step) && !kept_steps.contains(&step) {
             let _ = fs::remove_dir_all(&path).or_else(|_| fs::remove_file(&path));
-        }
-    }
-}
-
-/// Deletes the checkpoints of Hugging Face's Trainer and of Lightning before `step`, if this node
-/// has only shards of them.
-pub(super) fn delete_orphaned_shards(plan: &Plan, step: u64) {
-    let Some(format) = plan.parse_format() else { return };
-    for candidate in layout::list_candidates(&format, &plan.roots[0].on_node).unwrap_or_default() {
-        let candidate_step = candidate.step.or_else(|| layout::step_in_name(&candidate.path));
-        if candidate_step.is_some_and(|other_step| other_step < step)
-            && layout::has_only_shards(&format, &candidate.path)
-        {
-            let _ = fs::remove_dir_all(&candidate.path);
         }
     }
 }
@@ -78,10 +64,16 @@ pub(super) fn delete_obsolete_saves(
     })
 }
 
-/// The entries that match the job's pattern, newest first; empty for other formats.
-fn pattern_matches(plan: &Plan) -> Vec<Candidate> {
-    let format =
-        plan.parse_format().filter(|format| matches!(format, CheckpointFormat::Pattern(_)));
+/// The checkpoints in the job's format that have a step in their name, highest first. Of
+/// Lightning's, only the directories count, since a file has no shards.
+fn numbered_checkpoints(plan: &Plan) -> Vec<(u64, PathBuf)> {
     let list = |format| layout::list_candidates(&format, &plan.roots[0].on_node).ok();
-    format.and_then(list).unwrap_or_default()
+    let candidates = plan.parse_format().and_then(list).unwrap_or_default();
+    let with_step = |Candidate { step, path, .. }| {
+        let sharded_step = || layout::step_in_name(&path).filter(|_| path.is_dir());
+        Some((step.or_else(sharded_step)?, path))
+    };
+    let mut checkpoints: Vec<_> = candidates.into_iter().filter_map(with_step).collect();
+    checkpoints.sort_by(|left, right| right.cmp(left));
+    checkpoints
 }

@@ -4,7 +4,6 @@
 //! and outputs may be newer.
 
 use super::archive::metadata::{EntryMetadata, PartMetadata};
-use super::archive::part::PartFiles;
 use super::archive::writer::{SourceFile, error_at};
 use super::files::integrity;
 use super::files::listing::{self, Entry, Kind, Listing, Version};
@@ -120,8 +119,8 @@ impl Selection {
 
     /// Copies the files that may change soon to the directory `copies`. Fails with `NotFound` if a
     /// state file is no longer as it was listed.
-    pub(super) fn regular_files(&self, plan: &Plan, copies: &Path) -> io::Result<PartFiles> {
-        let mut part = PartFiles::default();
+    pub(super) fn regular_files(&self, plan: &Plan, copies: &Path) -> io::Result<Vec<SourceFile>> {
+        let mut part = Vec::new();
         let regular_files = self.entries.iter().filter(|(_, entry)| entry.kind == Kind::File);
         for (index, (name, entry)) in regular_files.enumerate() {
             let is_log = self.log_names.contains(name);
@@ -141,18 +140,17 @@ impl Selection {
             if !is_as_listed && !may_grow {
                 return Err(ErrorKind::NotFound.into());
             }
-            if is_as_listed && !is_frozen && !(is_log && is_copied) {
-                part.shareable.insert(part.files.len(), (entry.version, name.clone()));
-            }
+            let is_shareable = is_as_listed && !is_frozen && !(is_log && is_copied);
             let mut file = SourceFile::new(names::to_path(name), location, metadata);
             file.may_grow = may_grow;
-            part.files.push(file);
+            file.version = is_shareable.then_some(entry.version);
+            part.push(file);
         }
         if !self.entries.is_empty() || !self.metadata.deleted.is_empty() {
             let name = format!("{SNAPSHOT_METADATA_PREFIX}{}", plan.position);
             let location = copies.join(&name);
             fs::write(&location, minicbor::to_vec(&self.metadata).map_err(io::Error::other)?)?;
-            part.files.push(SourceFile::new(name.into(), location.clone(), location.metadata()?));
+            part.push(SourceFile::new(name.into(), location.clone(), location.metadata()?));
         }
         Ok(part)
     }

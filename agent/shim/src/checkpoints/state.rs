@@ -3,6 +3,7 @@
 //! Several processes use the state, one at a time, and any of them may be killed. So it is stored
 //! in a file, which also outlives a restart of the agent.
 
+use super::advice::cross_node_reads;
 use super::files::layout::{self, Visibility};
 use super::files::listing::{self, Entry, Kind, Listing};
 use super::files::plan::{Directories, Plan};
@@ -93,7 +94,8 @@ impl Tracking {
         for (name, entry) in listing.files() {
             let Some((owner, is_binary)) = describe(name, entry) else { continue };
             let is_log = plan.is_reported || entry.is_companion || names::is_log(name);
-            let mut file = TrackedFile::existing(entry.version, owner, is_log);
+            let mut file =
+                TrackedFile { version: entry.version, owner, is_log, ..TrackedFile::default() };
             file.content.is_binary = is_binary;
             state.tracker.files.insert(name.clone(), file);
             keys.insert(late_files::key_of(name, entry));
@@ -124,12 +126,33 @@ impl Tracking {
         })
     }
 
+    /// Whether the job has saved a model, or reported a checkpoint, in its preserved paths.
+    pub(super) fn has_save(&self) -> bool {
+        self.tracker.history.has_binary_save() || self.captured_report.is_some()
+    }
+
     /// The files of this node that the last capture lacks.
     pub(super) fn late_entries<'a>(&self, listing: &'a Listing) -> Vec<(&'a String, &'a Entry)> {
         let is_late = |(name, entry): &(&String, &Entry)| {
             self.tracker.is_own(name, entry.version) && self.late_files.is_late(name, entry)
         };
         listing.files().filter(is_late).collect()
+    }
+
+    /// Adds a note if a new file shows that the job reads files which only other nodes have.
+    fn note_cross_node_reads(&mut self, plan: &Plan, listing: &Listing) {
+        const KEY: &str = "cross-node reads";
+        if plan.position > 0 || plan.node_count < 2 || self.tracker.notes.contains_key(KEY) {
+            return;
+        }
+        let outputs = || plan.roots.iter().filter(|root| root.is_output);
+        let is_new = |(name, entry): &(&String, &Entry)| {
+            self.late_files.is_late(name, entry)
+                && outputs().all(|output| names::below(name, &output.name).is_none())
+        };
+        let new_entries: Vec<_> = listing.entries.iter().filter(is_new).collect();
+        let message = cross_node_reads::find_message(&new_entries);
+        self.tracker.notes.extend(message.map(|message| (KEY.into(), message)));
     }
 
     /// Makes a further copy of the newest save due, if its late files need one.
@@ -267,6 +290,7 @@ impl Store {
             tracker.request_snapshot(now_ms);
         }
         state.check_late_files((plan, &listing), (now_ms, ranks))?;
+        state.note_cross_node_reads(plan, &listing);
         Ok(listing)
     }
 

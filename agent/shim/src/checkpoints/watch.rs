@@ -1,17 +1,17 @@
 //! Scans an assignment's files until the agent has something to report, and once more at the exit.
 
-use super::advice::{self, cross_node_reads, unpreserved};
+use super::advice;
 use super::files::listing::{Kind, Listing};
 use super::files::names;
 use super::files::plan::Plan;
 use super::pruning;
 use super::state::{self, Ranks, Store, Tracking};
 use super::trigger::late_files;
-use super::trigger::tracker::{Owner, Tracker};
+use super::trigger::tracker::Owner;
 use serde::{Deserialize, Serialize};
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, Instant};
 use std::{fs, io};
 use yard_agent_sys::boot_clock_ms;
 use yard_common::node_event::{EventKind, NodeEvent};
@@ -22,9 +22,7 @@ const SCAN_PAUSE: Duration = Duration::from_millis(500);
 const BUSY_SCAN_PAUSE: Duration = Duration::from_millis(200);
 /// The ratio of the pause after a slow scan to the duration of that scan.
 const PAUSE_TO_SCAN_RATIO: u32 = 20;
-/// How often the working directory is searched for models, until the job has a save. The warning
-/// needs two searches in a row that find one, since the job may be about to move it.
-const UNPRESERVED_INTERVAL_MS: u64 = 15_000;
+
 /// What the agent must report.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct News {
@@ -32,7 +30,7 @@ pub struct News {
     pub sequence: Option<u64>,
     /// The step of that save if it was reported, and otherwise its number among the saves.
     pub step: u64,
-    /// On the first node of a gang, the steps that it still has, for a pattern.
+    /// On the first node of a gang, the steps that it still has, for a format.
     pub kept_steps: Vec<u64>,
     /// Messages for the user.
     pub notes: Vec<NodeEvent>,
@@ -48,8 +46,6 @@ pub struct News {
 pub(super) fn watch(shim_dir: &Path, known_sequence: u64, known_steps: &[u64]) -> io::Result<News> {
     let store = Store::of(shim_dir);
     let agent_pid = nix::unistd::getppid();
-    let mut next_search_at_ms = boot_clock_ms() + UNPRESERVED_INTERVAL_MS;
-    let mut has_found_model = false;
     let mut pause = Duration::ZERO;
     // The parent changes if the agent is killed.
     while nix::unistd::getppid() == agent_pid && shim_dir.exists() {
@@ -58,24 +54,7 @@ pub(super) fn watch(shim_dir: &Path, known_sequence: u64, known_steps: &[u64]) -
         let Some(plan) = store.plan()? else { continue };
         let started_at = Instant::now();
         let mut news = store.update(|state| {
-            let now_ms = boot_clock_ms();
-            store.scan(&plan, state, (now_ms, Ranks::Running))?;
-            if now_ms >= next_search_at_ms && !plan.is_reported {
-                next_search_at_ms = now_ms + UNPRESERVED_INTERVAL_MS;
-                // A program that waits for the files of other nodes may never finish a save.
-                if state.tracker.due.is_none() {
-                    note_cross_node_reads(&plan, &mut state.tracker);
-                }
-                let warning = misplaced_model_warning(&plan, state);
-                let is_confirmed = std::mem::replace(&mut has_found_model, warning.is_some());
-                if let Some(warning) = warning.filter(|_| is_confirmed) {
-                    state
-                        .tracker
-                        .notes
-                        .entry("unpreserved".into())
-                        .or_insert(EventKind::Checkpoint.warning(warning));
-                }
-            }
+            store.scan(&plan, state, (boot_clock_ms(), Ranks::Running))?;
             if state.tracker.burst.is_some() {
                 pause = BUSY_SCAN_PAUSE;
             }
@@ -93,35 +72,6 @@ pub(super) fn watch(shim_dir: &Path, known_sequence: u64, known_steps: &[u64]) -
     Ok(News { has_exited: true, ..News::default() })
 }
 
-/// A warning if the job has no save yet, but has saved a model outside its preserved paths.
-fn misplaced_model_warning(plan: &Plan, state: &Tracking) -> Option<String> {
-    let is_searched = plan.position == 0 && !state.tracker.history.has_binary_save();
-    let workdir = plan.workdir.as_ref().filter(|_| is_searched)?;
-    let preserved: Vec<&Path> = plan.roots.iter().map(|root| &*root.on_node).collect();
-    let model = unpreserved::find_model(&workdir.on_node, &preserved, state.started_wall_ms)?;
-    Some(format!(
-        "the job has saved {}, which is outside checkpoint.path and would be lost with \
-         the node. If it is a checkpoint, write checkpoint: {{path: {}}}",
-        model.display(),
-        unpreserved::suggested_path(&model)
-    ))
-}
-
-/// Adds a note if the job appears to read files that only other nodes have.
-fn note_cross_node_reads(plan: &Plan, tracker: &mut Tracker) {
-    const KEY: &str = "cross-node reads";
-    if plan.position > 0 || plan.node_count < 2 || tracker.notes.contains_key(KEY) {
-        return;
-    }
-    let mut roots = plan.roots.iter().filter(|root| !root.is_output);
-    let message = roots.find_map(|root| {
-        let message = cross_node_reads::find_message(&root.on_node, SystemTime::UNIX_EPOCH)?;
-        let (on_node, in_job) = (root.on_node.to_string_lossy(), root.in_job.to_string_lossy());
-        Some(NodeEvent { text: message.text.replace(&*on_node, &in_job), ..message })
-    });
-    tracker.notes.extend(message.map(|message| (KEY.into(), message)));
-}
-
 pub(super) fn take_news(plan: &Plan, state: &mut Tracking, known_sequence: u64) -> News {
     let tracker = &mut state.tracker;
     if tracker.resume_check == Some(ResumeCheck::StartedOver) && plan.position == 0 {
@@ -133,9 +83,6 @@ pub(super) fn take_news(plan: &Plan, state: &mut Tracking, known_sequence: u64) 
     due_sequence.take_if(|sequence| plan.is_reported && *sequence <= state.captured_sequence);
     let step =
         state.captured_report.as_ref().map_or(tracker.history.save_count, |(_, step, _)| *step);
-    if due_sequence > Some(known_sequence) && !plan.is_reported {
-        note_cross_node_reads(plan, tracker);
-    }
     let printed_notes = &mut state.printed_notes;
     let new_notes = tracker.notes.iter().filter(|(key, _)| printed_notes.insert((*key).clone()));
     News {

@@ -14,8 +14,9 @@ use nix::unistd::{Gid, Uid, UnlinkatFlags, fchown, geteuid, linkat, symlinkat, u
 use std::fs::File;
 use std::io::{self, Read, Write};
 use std::os::fd::OwnedFd;
-use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
+use std::os::unix::fs::MetadataExt;
 use std::path::{Component, Path, PathBuf};
+use yard_agent_base::cache::write_request_file;
 use yard_agent_base::prepare_error::PrepareError;
 use yard_agent_base::shim_dir::RESUME_CHOICE_FILE;
 use yard_agent_base::subprogram::Subprogram;
@@ -203,13 +204,7 @@ impl Sandbox {
             let scans_for_checkpoints = settings.format.is_some()
                 && settings.snapshots.is_none()
                 && (is_first_node || settings.managed.is_some());
-            // With managed checkpoints on several nodes, the first node's watcher warns if the job
-            // appears to need a directory that all nodes share.
-            let is_managed_gang = settings.managed.is_some()
-                && settings.snapshots.is_none()
-                && self.shim_input.assignment.nodes.len() > 1;
-            scans_for_checkpoints
-                || is_first_node && (settings.should_check_dir_is_shared || is_managed_gang)
+            scans_for_checkpoints || is_first_node && settings.should_check_dir_is_shared
         };
         let checkpoint = self.launch.checkpoint.as_ref().filter(is_needed);
         checkpoint
@@ -231,36 +226,18 @@ impl Sandbox {
         let assignment = &self.shim_input.assignment;
         let directory = self.checkpoint_directory(checkpoint_settings, task, attempt);
         let program_input = CheckpointFilesInput {
-            configured_directory: checkpoint_settings.dir.to_string(),
+            settings: checkpoint_settings.clone(),
             directory: directory.to_string_lossy().into(),
-            format: checkpoint_settings
-                .format
-                .clone()
-                .filter(|_| checkpoint_settings.snapshots.is_none()),
-            is_published_mode: checkpoint_settings.is_published_mode,
             task_id: format!("{}.{task}", assignment.job),
             attempt: attempt.0,
             node_names: assignment.nodes.iter().map(|node| node.name.clone()).collect(),
             node_index: assignment.node_rank as usize,
-            should_check_dir_is_shared: checkpoint_settings.should_check_dir_is_shared,
-            last_checkpoint: checkpoint_settings.last_checkpoint.clone(),
-            previous_checkpoint: checkpoint_settings.previous_checkpoint.clone(),
-            reporting_node: checkpoint_settings.reporting_node.clone(),
-            is_after_cluster_restore: checkpoint_settings.is_after_cluster_restore,
             display_task_id: format!("{}.{}", assignment.job, assignment.array_index(task)),
             allocation_id: self.shim_input.id.allocation.0,
-            is_managed: checkpoint_settings.managed.is_some(),
             restored_at: checkpoint_settings.managed.map(|_| restored_at(&self.shim_dir)),
             resumes_from_other_job: self.resumes_from_other_job,
-            has_resume_arguments: self.resume_arguments().is_some(),
         };
-        let bytes = minicbor::to_vec(&program_input).expect("writing to memory does not fail");
-        let path = self.shim_dir.join(input_file_name);
-        let mut options = File::options();
-        let file =
-            options.read(true).write(true).create(true).truncate(true).mode(0o600).open(&path);
-        let file = file.and_then(|mut file| file.write_all(&bytes).map(|()| file));
-        let stdin = Some(file.map_err(|source| PrepareError::FileAccess { path, source })?);
+        let stdin = Some(write_request_file(self.shim_dir.join(input_file_name), &program_input)?);
         // The watcher needs these variables to report checkpoints, which it does in the same way as
         // `yard report`.
         let variables = vec![

@@ -15,7 +15,7 @@ use std::ffi::{CString, OsString};
 use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use yard_agent_base::account::{self, Account};
+use yard_agent_base::account::Account;
 use yard_agent_base::cgroup::Cgroup;
 use yard_agent_base::paths::{Paths, assignment_tag, spare_tag};
 use yard_agent_base::prepare_error::PrepareError;
@@ -147,13 +147,7 @@ impl Sandbox {
         {
             return Err(PrepareError::PeerNotListening { node: node.name.clone() });
         }
-        let policy = account::AccountPolicyRef {
-            node: &settings.node_name,
-            allows_agent_account: settings.runs_jobs_as_agent,
-            root_logins: &settings.root_logins,
-            dropped_groups: &settings.dropped_groups,
-        };
-        let account = account::resolve_with_policy_ref(assignment.login.as_deref(), &policy)?;
+        let account = input.resolve_account()?;
         let mut notes = Vec::new();
         if !account.dropped_groups.is_empty() {
             notes.push(format!(

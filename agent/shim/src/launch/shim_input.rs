@@ -3,6 +3,7 @@
 use super::assignment::AssignmentDetails;
 use minicbor::{Decode, Encode};
 use std::path::PathBuf;
+use yard_agent_base::account::{self, Account, AccountPolicyRef};
 use yard_agent_base::cgroup::{CgroupSupport, GpuDeviceFiles};
 use yard_agent_base::checksummed;
 use yard_agent_base::prepare_error::PrepareError;
@@ -152,6 +153,20 @@ impl NodeSettings {
 }
 
 impl ShimInput {
+    /// The Unix account that the ranks run as.
+    ///
+    /// # Errors
+    /// If the account does not exist, or the node does not let jobs run as it.
+    pub fn resolve_account(&self) -> Result<Account, PrepareError> {
+        let policy = AccountPolicyRef {
+            node: &self.settings.node_name,
+            allows_agent_account: self.settings.runs_jobs_as_agent,
+            root_logins: &self.settings.root_logins,
+            dropped_groups: &self.settings.dropped_groups,
+        };
+        account::resolve_with_policy_ref(self.assignment.login.as_deref(), &policy)
+    }
+
     /// Encodes the input file: a CRC-32, then CBOR.
     #[must_use]
     pub fn to_bytes(&self) -> Vec<u8> {

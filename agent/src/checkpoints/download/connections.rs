@@ -4,7 +4,7 @@
 //! Each request has a TCP connection to itself, since clouds limit the rate of a connection. Later
 //! requests reuse it.
 
-use super::sources::{Failure, Source};
+use super::sources::Source;
 use crate::bucket::BucketClient;
 use crate::cluster::{Cluster, link};
 use crate::limits::CHUNK_DOWNLOADS_MAX;
@@ -16,8 +16,7 @@ use std::collections::VecDeque;
 use std::ops::Range;
 use std::time::Duration;
 use tokio::time::timeout;
-use tonic::{Code, Status};
-use yard_common::id::MemberId;
+use tonic::Status;
 use yard_convert::wire::Payload;
 use yard_core::checkpoints::PartLocation;
 use yard_proto::BUCKET_CHUNK_BYTES;
@@ -56,7 +55,7 @@ impl Connections {
         cluster: &Cluster,
         source: &Source,
         (archive, range): (&PartLocation, Range<u64>),
-    ) -> Result<Response, Failure> {
+    ) -> Result<Response, Status> {
         let request = ReadCheckpointPartRequest {
             part: archive.id.to_payload().expect("an id is small"),
             manifest_hash: archive.hash.0.to_vec().into(),
@@ -102,7 +101,7 @@ impl Connections {
                 Connection::Peer(PeerConnection::new(&cluster.tls, &peer).map_err(peer_error)?)
             }
             Source::Coordinator(id, address) => {
-                Connection::Coordinator(connect_to_coordinator(cluster, *id, address)?)
+                Connection::Coordinator(cluster.new_client(*id, address)?)
             }
             Source::Bucket => return Ok(None),
         }))
@@ -137,7 +136,7 @@ impl Connections {
         let members = cluster.roster_store.subscribe().borrow().members.clone();
         let mut calls = FuturesUnordered::new();
         for (id, address) in &members {
-            if let Ok(client) = connect_to_coordinator(cluster, *id, address) {
+            if let Ok(client) = cluster.new_client(*id, address) {
                 calls.push(ask_for_url(client, request));
             }
         }
@@ -173,7 +172,7 @@ impl Connection {
 
 impl Response {
     /// The next piece; `None` at the end of the response.
-    pub(super) async fn next_piece(&mut self) -> Result<Option<Bytes>, Failure> {
+    pub(super) async fn next_piece(&mut self) -> Result<Option<Bytes>, Status> {
         if self.remaining_bytes == 0 {
             return Ok(None);
         }
@@ -188,14 +187,9 @@ impl Response {
     }
 }
 
-async fn with_timeout<T>(call: impl Future<Output = Result<T, Status>>) -> Result<T, Failure> {
+async fn with_timeout<T>(call: impl Future<Output = Result<T, Status>>) -> Result<T, Status> {
     let result = timeout(PIECE_TIMEOUT, call).await;
-    let result = result.unwrap_or_else(|_| Err(Status::deadline_exceeded("it does not respond")));
-    result.map_err(|status| match status.code() {
-        Code::NotFound => Failure::Lost(status.message().into()),
-        Code::ResourceExhausted => Failure::Busy(status.message().into()),
-        _ => Failure::Unavailable(status.message().into()),
-    })
+    result.unwrap_or_else(|_| Err(Status::deadline_exceeded("it does not respond")))
 }
 
 async fn ask_for_url(
@@ -204,16 +198,6 @@ async fn ask_for_url(
 ) -> Result<(String, link::Client), Status> {
     let response = client.presign_checkpoint_chunk(request.clone()).await?;
     Ok((response.into_inner().url, client))
-}
-
-fn connect_to_coordinator(
-    cluster: &Cluster,
-    id: MemberId,
-    address: &str,
-) -> Result<link::Client, Status> {
-    let relay = cluster.relay_address_for(address);
-    let client = link::client_for_member(relay.as_deref(), id, address, &cluster.tls);
-    client.map_err(|error| Status::unavailable(error.to_string()))
 }
 
 fn peer_error(error: FetchError) -> Status {

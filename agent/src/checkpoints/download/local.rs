@@ -14,7 +14,7 @@ use yard_runtime::archive::{Manifest, manifest_byte_range};
 use yard_runtime::digest::Hash;
 
 /// How much of an archive is read first. That covers the manifest of most.
-pub(super) const FIRST_READ_BYTES: u64 = 16 << 10;
+const FIRST_READ_BYTES: u64 = 16 << 10;
 
 /// The verified manifest of an archive.
 pub(crate) struct Index {
@@ -23,14 +23,6 @@ pub(crate) struct Index {
     pub(crate) prefix: Bytes,
     pub(crate) manifest_bytes: Bytes,
     pub(crate) manifest: Manifest,
-}
-
-/// The result of parsing the start of an archive.
-pub(super) enum Parsed {
-    Index(Box<Index>),
-    /// The manifest ends at this offset, which has not been read yet.
-    Incomplete(u64),
-    Damaged,
 }
 
 /// The chunks in this node's archives.
@@ -50,45 +42,28 @@ pub(super) struct Search {
 }
 
 impl Index {
-    /// Parses the first bytes of an archive.
-    pub(super) fn parse(archive: &PartLocation, start: &[u8]) -> Parsed {
-        let Ok(Some(range)) = manifest_byte_range(start, EVACUATED_LIST_BYTES_MAX) else {
-            return Parsed::Damaged;
-        };
-        if range.end as u64 > archive.size_bytes {
-            return Parsed::Damaged;
-        }
-        let Some(bytes) = start.get(range.clone()) else {
-            return Parsed::Incomplete(range.end as u64);
-        };
-        let is_intact = Manifest::hash_of(bytes) == archive.hash.0;
-        let Some(Ok(manifest)) = is_intact.then(|| Manifest::from_bytes(bytes)) else {
-            return Parsed::Damaged;
-        };
-        let prefix = Bytes::copy_from_slice(&start[..range.end]);
+    /// How many bytes of an archive [`Index::parse`] needs, as far as its `start` shows that.
+    pub(super) fn needed_len(archive: &PartLocation, start: &[u8]) -> u64 {
+        let range = manifest_byte_range(start, EVACUATED_LIST_BYTES_MAX).ok().flatten();
+        range.map_or(FIRST_READ_BYTES, |range| range.end as u64).min(archive.size_bytes)
+    }
+
+    /// Parses the first bytes of an archive; `None` if it is damaged.
+    pub(super) fn parse(archive: &PartLocation, start: &[u8]) -> Option<Index> {
+        let range = manifest_byte_range(start, EVACUATED_LIST_BYTES_MAX).ok()??;
+        let prefix = Bytes::copy_from_slice(start.get(..range.end)?);
+        let manifest_bytes =
+            Some(prefix.slice(range)).filter(|it| Manifest::hash_of(it) == archive.hash.0)?;
+        let manifest = Manifest::from_bytes(&manifest_bytes).ok()?;
         let lens = manifest.contents().into_iter().map(|content| content.len);
-        if lens.fold(range.end as u64, u64::saturating_add) != archive.size_bytes {
-            return Parsed::Damaged;
-        }
-        let manifest_bytes = prefix.slice(range);
-        Parsed::Index(Box::new(Index {
-            archive: archive.clone(),
-            prefix,
-            manifest_bytes,
-            manifest,
-        }))
+        let is_whole = lens.fold(prefix.len() as u64, u64::saturating_add) == archive.size_bytes;
+        is_whole.then(|| Index { archive: archive.clone(), prefix, manifest_bytes, manifest })
     }
 
     /// Reads the manifest of this node's copy; `None` if it is damaged.
     pub(super) fn read(archive: &PartLocation, file: &StoredArchive) -> Option<Index> {
-        let mut len = FIRST_READ_BYTES.min(archive.size_bytes);
-        loop {
-            match Index::parse(archive, &file.read(0..len).ok()?) {
-                Parsed::Index(index) => return Some(*index),
-                Parsed::Incomplete(end) => len = end,
-                Parsed::Damaged => return None,
-            }
-        }
+        let read = |start: &[u8]| file.read(0..Index::needed_len(archive, start)).ok();
+        Index::parse(archive, &read(&read(&[])?)?)
     }
 
     /// The chunks that are not empty.

@@ -23,9 +23,9 @@ use crate::cluster::Cluster;
 use connections::{Connections, Response};
 use futures_util::future::join_all;
 use futures_util::stream::{self, StreamExt, TryStreamExt};
-use local::{FIRST_READ_BYTES, LocalChunks, Parsed};
+use local::LocalChunks;
 use parking_lot::Mutex;
-use sources::{Choice, Failure, Source, Sources};
+use sources::{Choice, Source, Sources, is_unavailable};
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::sync::Arc;
@@ -33,6 +33,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep_until};
+use tonic::Status;
 use writer::ChunkWriter;
 use yard_core::checkpoints::{Holder, PartEvent, PartId, PartLocation};
 
@@ -179,7 +180,7 @@ impl<'a> Download<'a> {
         source: &Source,
         archive: &PartLocation,
         mut writer: ChunkWriter,
-    ) -> io::Result<(ChunkWriter, Result<(), Failure>)> {
+    ) -> io::Result<(ChunkWriter, Result<(), Status>)> {
         while let range = writer.missing_range()
             && !range.is_empty()
         {
@@ -192,7 +193,7 @@ impl<'a> Download<'a> {
             (writer, result) = write_response(&mut response, writer).await?;
             match result {
                 Ok(()) => self.connections.release(source, response),
-                Err(Failure::Unavailable(_)) if writer.missing_range() != range => {}
+                Err(failure) if is_unavailable(&failure) && writer.missing_range() != range => {}
                 Err(failure) => return Ok((writer, Err(failure))),
             }
         }
@@ -226,24 +227,19 @@ impl<'a> Download<'a> {
         &self,
         source: &Source,
         archive: &PartLocation,
-    ) -> Result<Index, Failure> {
+    ) -> Result<Index, Status> {
         let mut start = Vec::new();
-        let mut end = FIRST_READ_BYTES.min(archive.size_bytes);
-        loop {
-            while (start.len() as u64) < end {
-                let request = (archive, start.len() as u64..end);
-                let mut response = self.connections.request(self.cluster, source, request).await?;
-                while let Some(piece) = response.next_piece().await? {
-                    start.extend_from_slice(&piece);
-                }
-                self.connections.release(source, response);
+        while let end = Index::needed_len(archive, &start)
+            && (start.len() as u64) < end
+        {
+            let request = (archive, start.len() as u64..end);
+            let mut response = self.connections.request(self.cluster, source, request).await?;
+            while let Some(piece) = response.next_piece().await? {
+                start.extend_from_slice(&piece);
             }
-            match Index::parse(archive, &start) {
-                Parsed::Index(index) => return Ok(*index),
-                Parsed::Incomplete(manifest_end) => end = manifest_end,
-                Parsed::Damaged => return Err(damaged()),
-            }
+            self.connections.release(source, response);
         }
+        Index::parse(archive, &start).ok_or_else(damaged)
     }
 
     async fn next_source(
@@ -280,7 +276,7 @@ impl<'a> Download<'a> {
         source: &Source,
         archive: &PartLocation,
         started_at: Instant,
-        failure: Option<&Failure>,
+        failure: Option<&Status>,
     ) {
         let event = self.sources.lock().get_mut(&archive.id).and_then(|sources| {
             let Some(failure) = failure else {
@@ -290,9 +286,7 @@ impl<'a> Download<'a> {
             let hash = &archive.hash.0;
             let is_new_loss =
                 sources.record_failure((source, hash), failure, (started_at, Instant::now()));
-            let (Failure::Lost(cause) | Failure::Busy(cause) | Failure::Unavailable(cause)) =
-                failure;
-            let cause = source.describe(cause);
+            let cause = source.describe(failure.message());
             let holder = match source {
                 Source::Relay(_) => return None,
                 Source::Peer(holder) => Some(Some(holder.node)),
@@ -369,7 +363,7 @@ impl<'a> Download<'a> {
 async fn write_response(
     response: &mut Response,
     mut writer: ChunkWriter,
-) -> io::Result<(ChunkWriter, Result<(), Failure>)> {
+) -> io::Result<(ChunkWriter, Result<(), Status>)> {
     loop {
         let (mut batch, mut batch_bytes) = (Vec::new(), 0);
         let end = loop {
@@ -399,6 +393,6 @@ async fn write_response(
     }
 }
 
-fn damaged() -> Failure {
-    Failure::Lost("its copy is damaged".into())
+fn damaged() -> Status {
+    Status::not_found("its copy is damaged")
 }

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 use tokio::time::Instant;
+use tonic::{Code, Status};
 use yard_common::id::MemberId;
 use yard_core::checkpoints::Holder;
 use yard_runtime::digest::Hash;
@@ -20,17 +21,6 @@ pub(super) enum Source {
     Bucket,
     /// A coordinator, with its address.
     Coordinator(MemberId, String),
-}
-
-/// Why a source did not deliver a chunk.
-#[derive(Clone, Debug)]
-pub(super) enum Failure {
-    /// It has no intact copy of the archive.
-    Lost(String),
-    /// It is overloaded, and so worth waiting for.
-    Busy(String),
-    /// It cannot be reached, or has failed in another way.
-    Unavailable(String),
 }
 
 /// What to do about the next chunk.
@@ -62,6 +52,11 @@ struct Candidate {
     /// When its last failure was counted.
     failed_at: Option<Instant>,
     last_cause: Option<String>,
+}
+
+/// Whether a source cannot be reached, or has failed without saying that it is busy or has no copy.
+pub(super) fn is_unavailable(failure: &Status) -> bool {
+    !matches!(failure.code(), Code::NotFound | Code::ResourceExhausted)
 }
 
 impl Source {
@@ -147,20 +142,22 @@ impl Sources {
 
     /// Records the failure of a request that began at `started_at`. Returns whether it shows for
     /// the first time that the source has lost the archive.
+    ///
+    /// `NotFound` means that the source has no intact copy of the archive, and `ResourceExhausted`
+    /// that it is overloaded, and so worth waiting for.
     pub(super) fn record_failure(
         &mut self,
         (source, archive): (&Source, &Hash),
-        failure: &Failure,
+        failure: &Status,
         (started_at, now): (Instant, Instant),
     ) -> bool {
         let Some(candidate) = self.find(source) else { return false };
-        let (Failure::Lost(cause) | Failure::Busy(cause) | Failure::Unavailable(cause)) = failure;
-        candidate.last_cause = Some(source.describe(cause));
+        candidate.last_cause = Some(source.describe(failure.message()));
         // A relay may not have finished its own download yet.
-        if matches!(failure, Failure::Lost(_)) && !matches!(source, Source::Relay(_)) {
+        if failure.code() == Code::NotFound && !matches!(source, Source::Relay(_)) {
             return candidate.lost_archives.insert(*archive);
         }
-        candidate.is_proven |= !matches!(failure, Failure::Unavailable(_));
+        candidate.is_proven |= !is_unavailable(failure);
         // Concurrent requests fail together, which counts once.
         if candidate.failed_at < Some(started_at) {
             candidate.failure_count += 1;
@@ -204,7 +201,7 @@ mod tests {
         Source::Peer(Holder { node: NodeId(id), name: "n".into(), address: String::new(), port: 1 })
     }
 
-    fn fail(sources: &mut Sources, source: &Source, failure: fn(String) -> Failure, at: Instant) {
+    fn fail(sources: &mut Sources, source: &Source, failure: fn(String) -> Status, at: Instant) {
         sources.record_failure((source, &ARCHIVE), &failure("cause".into()), (at, at));
     }
 
@@ -214,11 +211,11 @@ mod tests {
         let mut sources = Sources::new([Source::Bucket, peer(1), peer(2)], 1);
         let choices = [(); 3].map(|()| sources.choose(&ARCHIVE, now));
         assert_eq!(choices, [1, 2, 1].map(|id| Choice::Use(peer(id))));
-        fail(&mut sources, &peer(1), Failure::Lost, now);
-        fail(&mut sources, &peer(2), Failure::Unavailable, now);
+        fail(&mut sources, &peer(1), Status::not_found, now);
+        fail(&mut sources, &peer(2), Status::unavailable, now);
         assert_eq!(sources.choose(&ARCHIVE, now), Choice::Use(Source::Bucket));
         assert_eq!(sources.choose(&[2; 32], now), Choice::Use(peer(1)), "it has other archives");
-        fail(&mut sources, &Source::Bucket, Failure::Unavailable, now);
+        fail(&mut sources, &Source::Bucket, Status::unavailable, now);
         assert_eq!(sources.choose(&ARCHIVE, now), Choice::GiveUp);
     }
 
@@ -228,7 +225,7 @@ mod tests {
         let mut sources = Sources::new([Source::Bucket], 0);
         for delay_ms in [250, 500, 1_000] {
             for _concurrent_request in 0..8 {
-                fail(&mut sources, &Source::Bucket, Failure::Busy, now);
+                fail(&mut sources, &Source::Bucket, Status::resource_exhausted, now);
             }
             let retry_at = now + Duration::from_millis(delay_ms);
             assert_eq!(sources.choose(&ARCHIVE, now), Choice::WaitUntil(retry_at));

@@ -6,7 +6,7 @@
 
 use crate::checkpoint_store::piece_ranges;
 use crate::checkpoints::download::{DownloadError, download_archives};
-use crate::checkpoints::{CheckpointDirectory, NodeCheckpoints, report_part_event, to_cause};
+use crate::checkpoints::{NodeCheckpoints, report_part_event, to_cause};
 use crate::cluster::Cluster;
 use crate::session::SessionState;
 use crate::session::output::{UploadFailure, upload_checkpoint_part};
@@ -112,7 +112,6 @@ async fn fetch(session: &SessionState, location: &PartLocation) -> Result<(), Do
 /// Uploads an archive, and retries until it is stored or found damaged.
 async fn upload(session: &SessionState, location: &PartLocation) {
     let mut backoff = Backoff::new(RETRY_DELAY_MS_MIN, RETRY_DELAY_MS_MAX);
-    let mut has_warned = false;
     for failure_count in 1.. {
         let UploadFailure { is_full, cause } = match upload_checkpoint_part(session, location).await
         {
@@ -137,13 +136,6 @@ async fn upload(session: &SessionState, location: &PartLocation) {
         if is_full || failure_count >= FAILED_UPLOADS_BEFORE_REPORT {
             let event = PartEvent::UploadFailed { is_full, cause: to_cause(&cause) };
             report_part_event(&session.cluster, location.id, event).await;
-        }
-        // Warn the user only after several failures, even if the quota is full: the first reports
-        // may make the cluster drop older checkpoints, which frees space.
-        if failure_count >= FAILED_UPLOADS_BEFORE_REPORT
-            && !std::mem::replace(&mut has_warned, true)
-        {
-            warn_in_logs(session, location, &cause);
         }
         sleep(backoff.next_delay(rand::random())).await;
     }
@@ -175,22 +167,6 @@ async fn verify_own_copy_or_report_loss(session: &SessionState, location: &PartL
         return false;
     }
     true
-}
-
-/// Writes a warning to the logs of the task's attempt, if the attempt runs on this node.
-fn warn_in_logs(session: &SessionState, location: &PartLocation, cause: &str) {
-    let work = session.checkpoints.work.borrow();
-    let assignments = work.iter().flat_map(|work| &work.assignments);
-    // A checkpoint without a step holds only files that the job has not reported, such as a final
-    // model.
-    let subject = location.step.map_or("the last files".to_string(), |step| format!("step {step}"));
-    for assignment in assignments.filter(|assignment| assignment.task == location.id.task) {
-        let directory =
-            CheckpointDirectory::of(&session.paths, assignment.id, &session.agent_executable);
-        if let Ok(directory) = directory {
-            directory.warn(&format!("cannot upload {subject} to durable storage: {cause}"));
-        }
-    }
 }
 
 #[cfg(test)]

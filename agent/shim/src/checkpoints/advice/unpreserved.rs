@@ -27,22 +27,15 @@ pub(crate) fn find_model(
                 && is_model(path)
         })
     };
-    let mut model = None;
-    // A directory that cannot be listed has no file to warn about.
-    let _ = layout::walk(workdir, |path| {
+    let is_searched = |path: &Path| {
         let name = file_name(path);
-        let is_searched = model.is_none()
-            && !name.starts_with('.')
+        !name.starts_with('.')
             && !is_temporary(name)
             && !DATA_DIRECTORIES.contains(&name)
             && !is_generated(name, path)
-            && !preserved.iter().any(|root| path.starts_with(root));
-        if is_searched && is_new_model(path) {
-            model = path.strip_prefix(workdir).ok().map(Path::to_path_buf);
-        }
-        is_searched
-    });
-    model
+            && !preserved.iter().any(|root| path.starts_with(root))
+    };
+    Some(layout::find(workdir, is_searched, is_new_model)?.strip_prefix(workdir).ok()?.into())
 }
 
 fn is_model(path: &Path) -> bool {

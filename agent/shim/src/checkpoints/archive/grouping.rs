@@ -25,7 +25,7 @@ pub(crate) type Group = BTreeSet<Version>;
 /// Returns at most `count_max` groups of `files`. `reusable` has the groups whose archives the node
 /// still has, and `previous` all files of the previous capture.
 pub(crate) fn choose_groups(
-    files: &BTreeMap<Version, &str>,
+    files: &BTreeMap<Version, String>,
     reusable: &[Group],
     previous: &BTreeSet<Version>,
     count_max: usize,
@@ -68,8 +68,9 @@ mod tests {
         let (mut groups, mut previous) = (Vec::new(), BTreeSet::new());
         for capture in captures {
             let version = |inode, kib: u64| Version { inode, len: kib << 10, modified_ns: 0 };
-            let files = capture.iter().map(|(inode, kib, name)| (version(*inode, *kib), *name));
-            let files: BTreeMap<Version, &str> = files.collect();
+            let files =
+                capture.iter().map(|(inode, kib, name)| (version(*inode, *kib), name.to_string()));
+            let files: BTreeMap<Version, String> = files.collect();
             groups = choose_groups(&files, &groups, &previous, count_max);
             previous = files.into_keys().collect();
         }

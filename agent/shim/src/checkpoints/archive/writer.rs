@@ -2,6 +2,7 @@
 
 use super::borrowed::{self, BORROWED_PREFIX, BorrowedFile};
 use crate::checkpoints::files::integrity;
+use crate::checkpoints::files::listing::Version;
 use nix::sys::statfs::{BTRFS_SUPER_MAGIC, Statfs, XFS_SUPER_MAGIC, fstatfs};
 use rustix::fs::{Mode, OFlags, openat, renameat};
 use std::cmp::Reverse;
@@ -11,12 +12,12 @@ use std::io::{self, ErrorKind, Read, Seek, SeekFrom, Write};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use yard_agent_base::disk::free_bytes_above_reserve;
+use std::sync::Arc;
+use yard_agent_base::disk;
 use yard_common::image::Digest;
-use yard_common::limits::DISK_RESERVE_PERCENT;
 use yard_core::checkpoints::SharedArchive;
 use yard_runtime::archive::{ContentId, Entry, EntryKind, Manifest, ManifestError, hash_files};
-use yard_runtime::digest::hex;
+use yard_runtime::digest::{Hash, hex};
 
 /// How many files are opened before the copy starts, the largest first. A process can usually have
 /// at most 1,024 open files.
@@ -32,13 +33,16 @@ const BORROWED_FILES_MAX: usize = 64;
 pub(crate) struct ArchiveWriter<'a> {
     /// Each archive is created in this directory, and named after its hash.
     pub(crate) directory: &'a File,
-    /// Whether large files are hashed in chunks.
-    pub(crate) uses_chunks: bool,
     /// Whether large files may be [`borrowed`] instead of being copied.
     pub(crate) may_borrow: bool,
+    /// How many shared archives the part may have.
+    pub(crate) shared_count_max: usize,
+    /// The shared archives that the node has, and that need not be written again.
+    pub(crate) reusable_hashes: &'a [Hash],
 }
 
 /// A regular file of the part.
+#[derive(Clone)]
 pub(crate) struct SourceFile {
     /// Its path in the archive.
     pub(crate) name: PathBuf,
@@ -48,13 +52,15 @@ pub(crate) struct SourceFile {
     pub(crate) metadata: Metadata,
     /// Whether the job may append to the file during the capture.
     pub(crate) may_grow: bool,
+    /// The version of the job's file, if it may go into a shared archive.
+    pub(crate) version: Option<Version>,
     /// The file, if it was opened before the copy started.
-    open_file: Option<File>,
+    open_file: Option<Arc<File>>,
 }
 
 impl SourceFile {
     pub(crate) fn new(name: PathBuf, location: PathBuf, metadata: Metadata) -> SourceFile {
-        SourceFile { name, location, metadata, may_grow: false, open_file: None }
+        SourceFile { name, location, metadata, may_grow: false, version: None, open_file: None }
     }
 
     pub(crate) fn open(&self) -> io::Result<File> {
@@ -66,9 +72,16 @@ impl SourceFile {
     }
 
     fn is_as_listed(&self) -> io::Result<bool> {
-        let version =
-            |metadata: &Metadata| (metadata.ino(), metadata.len(), metadata.modified().ok());
-        Ok(version(&self.open()?.metadata()?) == version(&self.metadata))
+        Ok(Version::of(&self.open()?.metadata()?) == Version::of(&self.metadata))
+    }
+
+    /// Checks that the file still has, or begins with, the `content` that was copied.
+    fn check_unchanged(&self, content: ContentId) -> io::Result<()> {
+        let hash_again = || hash_files(&[content.len], &|_| self.open(), &|_| {}, true);
+        if self.is_as_listed()? || self.may_grow && hash_again()?[0].content == content {
+            return Ok(());
+        }
+        Err(ErrorKind::NotFound.into())
     }
 
     /// The file's entry in a manifest.
@@ -85,7 +98,7 @@ impl SourceFile {
 pub(crate) fn open_largest(files: &mut [SourceFile]) {
     files.sort_by_key(|file| Reverse(file.metadata.len()));
     for file in files.iter_mut().take(OPEN_FILES_MAX) {
-        file.open_file = integrity::open_nonblocking(&file.location).ok();
+        file.open_file = integrity::open_nonblocking(&file.location).ok().map(Arc::new);
     }
 
     files.sort_by(|left, right| left.name.as_os_str().cmp(right.name.as_os_str()));
@@ -96,16 +109,7 @@ impl ArchiveWriter<'_> {
     /// checkpoint.
     pub(crate) fn check_free_space(self, path: &Path, files: &[SourceFile]) -> io::Result<()> {
         let copied_files = files.iter().filter(|file| !self.can_borrow(file));
-        let needed_bytes: u64 = copied_files.map(|file| file.metadata.len()).sum();
-        let free_bytes = free_bytes_above_reserve(path, DISK_RESERVE_PERCENT);
-        if needed_bytes > free_bytes {
-            let needed_mib = needed_bytes.div_ceil(1 << 20);
-            let free_mib = free_bytes >> 20;
-            return Err(io::Error::other(format!(
-                "the disk is full: the archive needs {needed_mib} MiB, and {free_mib} MiB are free"
-            )));
-        }
-        Ok(())
+        disk::check_free_space(path, copied_files.map(|file| file.metadata.len()).sum())
     }
 
     /// Writes the archive of a part. The contents of `shared_files` are in shared archives.
@@ -146,7 +150,7 @@ impl ArchiveWriter<'_> {
     ) -> io::Result<(SharedArchive, Vec<ContentId>)> {
         let lens: Vec<u64> = files.iter().map(|file| file.metadata.len()).collect();
         let open = |index: usize| files[index].open();
-        let hashes = hash_files(&lens, &open, &|_| {}, self.uses_chunks)?;
+        let hashes = hash_files(&lens, &open, &|_| {}, /* uses_chunks */ true)?;
         let contents: Vec<ContentId> = hashes.iter().map(|hash| hash.content).collect();
         let chunked = hashes.into_iter().filter(|hash| hash.content.is_chunked());
         let chunk_hashes = chunked.map(|hash| (hash.content, hash.chunk_hashes)).collect();
@@ -175,7 +179,7 @@ impl ArchiveWriter<'_> {
                 return Err(ErrorKind::UnexpectedEof.into());
             }
         }
-        files.iter().zip(&contents).try_for_each(|(file, it)| self.check_unchanged(file, *it))?;
+        files.iter().zip(&contents).try_for_each(|(file, it)| file.check_unchanged(*it))?;
         let (hash, size_bytes) = (Manifest::hash_of(&manifest_bytes), archive.stream_position()?);
         let mut name = hex(&hash);
         if !borrowed.is_empty() {
@@ -184,15 +188,6 @@ impl ArchiveWriter<'_> {
         }
         renameat(self.directory, NEW_ARCHIVE_NAME, self.directory, name)?;
         Ok((SharedArchive { hash: Digest(hash), size_bytes }, contents))
-    }
-
-    /// Checks that a file still has, or begins with, the `content` that was copied.
-    fn check_unchanged(self, file: &SourceFile, content: ContentId) -> io::Result<()> {
-        let hash_again = || hash_files(&[content.len], &|_| file.open(), &|_| {}, self.uses_chunks);
-        if file.is_as_listed()? || file.may_grow && hash_again()?[0].content == content {
-            return Ok(());
-        }
-        Err(ErrorKind::NotFound.into())
     }
 
     /// On XFS and Btrfs, a copy is a reflink, which costs nothing and needs no lease.

@@ -11,7 +11,6 @@
 //!
 //! - `restore` finds the checkpoints that a cluster has no record of after a restore from a backup.
 //! - `sharing` checks that all nodes see the same directory, with a marker file for each node.
-//! - `unusable_saves` recognizes a `checkpoint.format` that matches nothing that the program saves.
 //!
 //! **Invariant.** The program deletes only its own marker files.
 
@@ -20,10 +19,9 @@ mod resume;
 mod sharing;
 #[cfg(test)]
 mod tests;
-mod unusable_saves;
 mod watch;
 
-pub(crate) use sharing::Storage;
+pub use sharing::Storage;
 pub(crate) use watch::{EXIT_NODES_DISAGREE, FINISH_SIGNAL};
 
 use super::files::layout;
@@ -38,117 +36,73 @@ use yard_agent_base::helper::record::CheckpointLocation;
 use yard_agent_base::shim_dir::RESUME_CHOICE_FILE;
 use yard_common::limits::CHECKPOINT_NOTE_PREFIX;
 use yard_common::spec::policy::CheckpointFormat;
-use yard_core::checkpoints::ResumePlan;
+use yard_core::launch::CheckpointSettings;
 
-/// The input of the program.
+/// The input of the program. The shim runs its own executable, so both have one version.
 #[derive(Clone, Debug, Default, Encode, Decode)]
 pub(crate) struct CheckpointFilesInput {
-    /// The job's `checkpoint.dir`.
+    /// The job's settings. For the `watch` subcommand, their `last_checkpoint` is the checkpoint
+    /// that `resume` chose.
     #[n(0)]
-    pub(crate) configured_directory: String,
-    /// `$YARD_CHECKPOINT_DIR`: `configured_directory`, or a directory below it.
+    pub(crate) settings: CheckpointSettings,
+    /// `$YARD_CHECKPOINT_DIR`: the job's `checkpoint.dir`, or a directory below it.
     #[n(1)]
     pub(crate) directory: String,
-    /// The job's `checkpoint.format`; `None` if the job reports its checkpoints itself.
-    #[n(2)]
-    pub(crate) format: Option<Box<str>>,
-    /// Whether `checkpoint.mode` is `published`, in which each attempt has its own directory. The
-    /// other mode is `simple`.
-    #[n(3)]
-    pub(crate) is_published_mode: bool,
     /// The task as `JOB_ID.POSITION`, which distinguishes it from all others that may use
-    /// `configured_directory`. Positions count a job's tasks from 0.
-    #[n(4)]
+    /// `checkpoint.dir`. Positions count a job's tasks from 0.
+    #[n(2)]
     pub(crate) task_id: String,
-    #[n(5)]
+    #[n(3)]
     pub(crate) attempt: u32,
     /// The names of the attempt's nodes.
-    #[n(6)]
+    #[n(4)]
     pub(crate) node_names: Vec<String>,
     /// The index of this node in `node_names`.
-    #[n(7)]
+    #[n(5)]
     pub(crate) node_index: usize,
-    /// Whether all nodes write a marker file, to check that they share the directory.
-    #[n(8)]
-    pub(crate) should_check_dir_is_shared: bool,
-    /// The task's last checkpoint that the cluster has a record of. For the `watch` subcommand,
-    /// this is instead the checkpoint that `resume` chose.
-    #[n(9)]
-    pub(crate) last_checkpoint: Option<CheckpointLocation>,
-    /// The checkpoint before `last_checkpoint`.
-    #[n(10)]
-    pub(crate) previous_checkpoint: Option<CheckpointLocation>,
-    /// The node that reported the last checkpoint.
-    #[n(11)]
-    pub(crate) reporting_node: Option<Box<str>>,
-    /// Whether the cluster was restored from a backup after `last_checkpoint` was reported, so that
-    /// a newer checkpoint may exist.
-    #[n(12)]
-    #[cbor(default)]
-    pub(crate) is_after_cluster_restore: bool,
     /// The task as users see it: `$YARD_JOB_ID.$YARD_TASK_INDEX`. The index may differ from the
     /// position in `task_id`: `array: 5,10` has the indexes 5 and 10, at positions 0 and 1.
-    #[n(13)]
-    #[cbor(default)]
+    #[n(6)]
     pub(crate) display_task_id: String,
     /// The id of the attempt's allocation.
-    #[n(14)]
-    #[cbor(default)]
+    #[n(7)]
     pub(crate) allocation_id: u64,
-    /// Whether the cluster manages the checkpoints, so that each node sees only its own files.
-    #[n(15)]
-    #[cbor(default)]
-    pub(crate) is_managed: bool,
     /// For managed checkpoints: when the agent finished putting the checkpoint's files on this
     /// node.
-    #[n(16)]
+    #[n(8)]
     pub(crate) restored_at: Option<SystemTime>,
-    /// Whether `last_checkpoint` is one of the job that `checkpoint.from` names.
-    #[n(17)]
-    #[cbor(default)]
+    /// Whether the last checkpoint is one of the job that `checkpoint.from` names.
+    #[n(9)]
     pub(crate) resumes_from_other_job: bool,
-    /// Whether the command gets `checkpoint.resume_args` or `resume_flag`.
-    #[n(18)]
-    #[cbor(default)]
-    pub(crate) has_resume_arguments: bool,
 }
 
-/// The result of the `resume` subcommand.
+/// The result of the `resume` subcommand, or of the restore of a managed checkpoint.
 #[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct ResumeChoice {
+pub struct ResumeChoice {
     /// The checkpoint to resume from, `$YARD_RESUME_FROM`.
     #[serde(rename = "from")]
-    pub(crate) resume_from: Option<CheckpointLocation>,
+    pub resume_from: Option<CheckpointLocation>,
     /// The checkpoint before that, `$YARD_RESUME_PREVIOUS`.
     #[serde(rename = "previous")]
-    pub(crate) previous_checkpoint: Option<CheckpointLocation>,
+    pub previous_checkpoint: Option<CheckpointLocation>,
     /// Whether `resume_from` is a checkpoint of the job that `checkpoint.from` names.
     #[serde(default)]
-    pub(crate) is_from_other_job: bool,
+    pub is_from_other_job: bool,
     /// Whether that job has succeeded.
     #[serde(default)]
-    pub(crate) has_other_job_succeeded: bool,
+    pub has_other_job_succeeded: bool,
     /// Why the attempt does not start from the task's newest managed checkpoint.
     #[serde(default)]
-    pub(crate) fallback_warning: Option<String>,
+    pub fallback_warning: Option<String>,
     /// Notes for the user.
-    pub(crate) notes: Vec<String>,
+    pub notes: Vec<String>,
     /// The file system of `checkpoint.dir` on this node, if the nodes must share it.
     #[serde(default)]
-    pub(crate) storage: Storage,
+    pub storage: Storage,
     /// Why the attempt cannot resume. The job is at fault, unless the other nodes show that this
     /// one lacks a mount.
     #[serde(default)]
-    pub(crate) deferred_failure: Option<String>,
-}
-
-/// The messages for the user about where an attempt starts.
-#[derive(Debug, Default)]
-pub struct ResumeNotes {
-    /// Why the attempt does not start from the task's newest checkpoint.
-    pub fallback_warning: Option<String>,
-    /// The notes that need no action.
-    pub others: Vec<String>,
+    pub deferred_failure: Option<String>,
 }
 
 impl CheckpointFilesInput {
@@ -157,11 +111,16 @@ impl CheckpointFilesInput {
     }
 
     fn parse_format(&self) -> Option<CheckpointFormat> {
-        self.format.as_ref()?.parse().ok()
+        self.settings.format.as_ref()?.parse().ok()
+    }
+
+    /// Whether the cluster manages the checkpoints, so that each node sees only its own files.
+    fn is_managed(&self) -> bool {
+        self.settings.managed.is_some()
     }
 
     fn visibility(&self) -> layout::Visibility {
-        if self.is_managed && self.node_names.len() > 1 {
+        if self.is_managed() && self.node_names.len() > 1 {
             layout::Visibility::FilesOfThisNode
         } else {
             layout::Visibility::FilesOfAllNodes
@@ -180,26 +139,15 @@ fn checkpoint_may_exist((uri, _): &CheckpointLocation) -> bool {
         || !std::fs::metadata(&**uri).is_err_and(|error| error.kind() == ErrorKind::NotFound)
 }
 
-/// Records for the shim which checkpoint was restored: its path, relative to
-/// the restore directory, and its step. The shim prints the notes for the user.
-///
-/// # Errors
-/// If the file cannot be written.
-pub fn write_resume_choice(
-    shim_dir: &Path,
-    resume_from: Option<(Box<str>, u64)>,
-    plan: &ResumePlan,
-    ResumeNotes { fallback_warning, others: notes }: ResumeNotes,
-) -> io::Result<()> {
-    let choice = ResumeChoice {
-        resume_from,
-        is_from_other_job: plan.source.is_some(),
-        has_other_job_succeeded: plan.has_source_succeeded,
-        fallback_warning,
-        notes,
-        ..ResumeChoice::default()
-    };
-    std::fs::write(shim_dir.join(RESUME_CHOICE_FILE), serde_json::to_vec(&choice)?)
+impl ResumeChoice {
+    /// Records the checkpoint that the agent has restored, for the shim. Its path is relative to
+    /// the restore directory. The shim prints the notes for the user.
+    ///
+    /// # Errors
+    /// If the file cannot be written.
+    pub fn write(&self, shim_dir: &Path) -> io::Result<()> {
+        std::fs::write(shim_dir.join(RESUME_CHOICE_FILE), serde_json::to_vec(self)?)
+    }
 }
 
 /// When the agent finished restoring the checkpoint; the Unix epoch if it has not finished.

@@ -4,8 +4,10 @@
 //! next to the checkpoints.
 
 use super::{CheckpointFilesInput, ResumeChoice, checkpoint_may_exist};
+use crate::checkpoints::files::layout::file_name;
+use std::collections::BTreeSet;
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use yard_agent_base::helper::record::{self, CheckpointRecord};
 
 /// The checkpoint to resume from, if the checkpoint records reveal one. While the
@@ -13,7 +15,7 @@ use yard_agent_base::helper::record::{self, CheckpointRecord};
 pub(super) fn choose_after_restore(input: &CheckpointFilesInput) -> Option<ResumeChoice> {
     let records_directory =
         record::records_directory(input.directory(), &input.attempt.to_string());
-    let known_checkpoint = input.last_checkpoint.clone().filter(checkpoint_may_exist);
+    let known_checkpoint = input.settings.last_checkpoint.clone().filter(checkpoint_may_exist);
     let is_not_older_than_known = |record: &CheckpointRecord| {
         let (_, recorded_step) = &record.last;
         known_checkpoint.as_ref().is_none_or(|(_, known_step)| recorded_step >= known_step)
@@ -35,34 +37,15 @@ pub(super) fn choose_after_restore(input: &CheckpointFilesInput) -> Option<Resum
     })
 }
 
-/// The entries of a directory whose names are a prefix and a number, with their
-/// numbers, in ascending order.
-fn numbered_entries(directory: &Path, prefix: &str) -> Vec<(u64, PathBuf)> {
-    let entries = fs::read_dir(directory).into_iter().flatten().flatten();
-    let mut matches: Vec<(u64, PathBuf)> = entries
-        .filter_map(|entry| {
-            let name = entry.file_name();
-            let number = name.to_str()?.strip_prefix(prefix)?;
-            Some((number.parse().ok()?, entry.path()))
-        })
-        .collect();
-    matches.sort_unstable();
-    matches
-}
-
-/// The attempt numbers and directories of a task with `checkpoint.mode: published`, in ascending
-/// order.
-pub(super) fn attempt_directories(task_directory: &Path) -> Vec<(u64, PathBuf)> {
-    numbered_entries(task_directory, "attempt-")
-}
-
 /// The newest recorded checkpoints that still exist, from the last attempt that has any.
 fn newest_recorded_checkpoints(
     input: &CheckpointFilesInput,
     records_directory: &Path,
 ) -> Option<CheckpointRecord> {
-    let records =
-        numbered_entries(records_directory, &record::file_name_prefix(&input.display_task_id));
+    let prefix = record::file_name_prefix(&input.display_task_id);
+    let paths = fs::read_dir(records_directory).ok()?.flatten().map(|entry| entry.path());
+    let number_of = |path: &Path| file_name(path).strip_prefix(&prefix)?.parse::<u64>().ok();
+    let records: BTreeSet<_> = paths.filter_map(|path| Some((number_of(&path)?, path))).collect();
     records.iter().rev().find_map(|(_, path)| {
         let CheckpointRecord { last, previous } = CheckpointRecord::read(path)?;
         let mut existing_checkpoints =
@@ -99,7 +82,9 @@ mod tests {
     use super::super::CheckpointLocation;
     use super::super::resume::choose_and_prepare;
     use super::*;
+    use std::path::PathBuf;
     use tempfile::TempDir;
+    use yard_core::launch::CheckpointSettings;
 
     /// Task 3 of job 7 in published mode, after a restore from a backup whose last checkpoint is
     /// `attempt-1/step-010`.
@@ -116,13 +101,16 @@ mod tests {
             };
             task.input = CheckpointFilesInput {
                 directory: task.attempt_directory(1_002).display().to_string(),
-                is_published_mode: true,
                 display_task_id: "7.3".into(),
                 attempt: 1_002,
                 allocation_id: 9_000,
-                is_after_cluster_restore: true,
                 node_names: vec!["n1".into()],
-                last_checkpoint: Some(task.save_and_report(1, 10)),
+                settings: CheckpointSettings {
+                    is_published_mode: true,
+                    is_after_cluster_restore: true,
+                    last_checkpoint: Some(task.save_and_report(1, 10)),
+                    ..CheckpointSettings::default()
+                },
                 ..CheckpointFilesInput::default()
             };
             task
@@ -189,14 +177,14 @@ mod tests {
         task.input.display_task_id = "7.4".into();
         assert_eq!(task.chosen_steps(), [Some(10), None], "the records of another task");
         task.input.display_task_id = "7.3".into();
-        task.input.is_after_cluster_restore = false;
+        task.input.settings.is_after_cluster_restore = false;
         assert_eq!(task.chosen_steps(), [Some(10), None], "without a restore, the cluster decides");
     }
 
     #[test]
     fn a_task_that_started_after_the_backup_resumes() {
         let mut task = RestoredTask::new();
-        task.input.last_checkpoint = None;
+        task.input.settings.last_checkpoint = None;
         assert_eq!(task.chosen_steps(), [Some(10), None]);
     }
 
@@ -205,11 +193,14 @@ mod tests {
         let mut task = RestoredTask::new();
         fs::remove_dir_all(task.attempt_directory(1)).unwrap();
         task.save(1, 20);
-        task.input.last_checkpoint = None;
+        task.input.settings.last_checkpoint = None;
         let ResumeChoice { resume_from, notes, .. } = choose_and_prepare(&task.input).unwrap();
         assert_eq!(resume_from, None);
-        assert!(notes[0].contains("restored from a backup") && notes[0].contains("attempt-1"));
-        task.input.is_after_cluster_restore = false;
+        assert!(
+            notes[0].contains("restored from a backup")
+                && notes[0].contains(task.root.path().to_str().unwrap())
+        );
+        task.input.settings.is_after_cluster_restore = false;
         assert!(
             choose_and_prepare(&task.input).unwrap().notes[0].contains("reported no checkpoint")
         );

@@ -32,13 +32,11 @@ const CLEANUP_POLL_INTERVAL: Duration = Duration::from_millis(250);
 pub(super) fn choose_and_prepare(
     input: &CheckpointFilesInput,
 ) -> Result<ResumeChoice, ResumeFailure> {
-    let mut notes = Vec::new();
-    let has_own_subdirectory = input.directory != input.configured_directory;
-    if has_own_subdirectory && !input.is_published_mode {
+    let has_own_subdirectory = input.directory != *input.settings.dir;
+    if has_own_subdirectory && !input.settings.is_published_mode {
         // Ignore errors: in `simple` mode, the job's own program reports a directory that cannot be
         // created.
         let _ = fs::create_dir_all(input.directory());
-        notes.extend(shared_files_note(input));
     }
     let storage = Storage::of(input);
     let result = match input.parse_format() {
@@ -53,7 +51,6 @@ pub(super) fn choose_and_prepare(
         }
         result => ResumeChoice { storage, ..result? },
     };
-    choice.notes.splice(0..0, notes);
     choice.notes.truncate(CHECKPOINT_NOTES_MAX);
     // Each node writes a marker file. The first node later checks that it can see all markers,
     // which shows that the nodes share the directory.
@@ -61,35 +58,20 @@ pub(super) fn choose_and_prepare(
     Ok(choice)
 }
 
-/// A warning if `checkpoint.dir` holds files outside the per-task directories: the job may expect
-/// all its tasks to share one directory.
-fn shared_files_note(input: &CheckpointFilesInput) -> Option<String> {
-    let entries =
-        fs::read_dir(&input.configured_directory).ok().filter(|_| input.node_index == 0)?;
-    let mut names = entries.flatten().map(|entry| entry.file_name().to_string_lossy().into_owned());
-    let other_name = names
-        .find(|name| !["task-", "search-", "."].iter().any(|prefix| name.starts_with(prefix)))?;
-    Some(format!(
-        "this task has its own directory, {}, and does not use {}/{other_name}; to share one \
-         directory between all tasks, set checkpoint.per_task: false",
-        input.directory, input.configured_directory
-    ))
-}
-
 /// Chooses the checkpoint for a job that reports its checkpoints itself.
 fn choose_from_reports(input: &CheckpointFilesInput) -> Result<ResumeChoice, ResumeFailure> {
-    if input.is_after_cluster_restore
+    if input.settings.is_after_cluster_restore
         && let Some(choice) = restore::choose_after_restore(input)
     {
         return Ok(choice);
     }
-    let previous = input.previous_checkpoint.clone().filter(checkpoint_may_exist);
+    let previous = input.settings.previous_checkpoint.clone().filter(checkpoint_may_exist);
     let Some(missing_last) =
-        input.last_checkpoint.as_ref().filter(|last| !checkpoint_may_exist(last))
+        input.settings.last_checkpoint.as_ref().filter(|last| !checkpoint_may_exist(last))
     else {
         let notes = unreported_checkpoints_note(input).into_iter().collect();
         return Ok(ResumeChoice {
-            resume_from: input.last_checkpoint.clone(),
+            resume_from: input.settings.last_checkpoint.clone(),
             previous_checkpoint: previous,
             notes,
             ..ResumeChoice::default()
@@ -109,12 +91,13 @@ fn describe_last_checkpoint(
     input: &CheckpointFilesInput,
     (path, step): &CheckpointLocation,
 ) -> String {
-    let node_text = input.reporting_node.as_ref().map(|node| format!(", saved on node {node}"));
+    let node_text =
+        input.settings.reporting_node.as_ref().map(|node| format!(", saved on node {node}"));
     format!("the last checkpoint, {path} (step {step}{}),", node_text.unwrap_or_default())
 }
 
 fn cannot_resume_failure(input: &CheckpointFilesInput, problem: &str) -> ResumeFailure {
-    let fix = if input.reporting_node.as_deref() == Some(input.node_name()) {
+    let fix = if input.settings.reporting_node.as_deref() == Some(input.node_name()) {
         "Restore it from a backup, or submit the job again to start from the beginning"
     } else {
         "Omit checkpoint.dir, so that the cluster copies the checkpoints, or put it on storage \
@@ -123,45 +106,26 @@ fn cannot_resume_failure(input: &CheckpointFilesInput, problem: &str) -> ResumeF
     ResumeFailure { reason: format!("cannot resume: {problem}. {fix}"), is_job_fault: true }
 }
 
-/// A warning for a retry that has no reported checkpoint. In `simple` mode, it warns of an
-/// incomplete Hugging Face checkpoint that the program may try to load. In `published` mode, it
-/// warns if earlier attempts seem to have saved checkpoints without reporting them.
+/// A note for a retry in `published` mode that has no reported checkpoint. In `simple` mode, the
+/// program may find its checkpoints itself.
 fn unreported_checkpoints_note(input: &CheckpointFilesInput) -> Option<String> {
-    if input.last_checkpoint.is_some() || input.attempt < 2 || input.node_index > 0 {
-        return None;
-    }
-    if !input.is_published_mode {
-        let scan = layout::scan(&CheckpointFormat::HuggingFace, input.directory()).ok()?;
-        let (path, defect) = scan
-            .incomplete_checkpoints
-            .first()
-            .filter(|_| !scan.complete_checkpoints.is_empty())?;
-        return Some(format!(
-            "{} is incomplete ({defect}), and the program may fail to load it; set \
-             checkpoint.format: huggingface to resume from the last complete checkpoint",
-            path.display()
-        ));
-    }
-    let mut earlier_attempts = restore::attempt_directories(input.directory().parent()?);
-    earlier_attempts.retain(|(attempt, _)| *attempt < u64::from(input.attempt));
-    let has_files =
-        |path: &Path| fs::read_dir(path).is_ok_and(|mut entries| entries.next().is_some());
-    let (attempt, path) = earlier_attempts.into_iter().rfind(|(_, path)| has_files(path))?;
-    if input.is_after_cluster_restore {
-        return Some(format!(
-            "attempt {} starts from the beginning: the cluster was restored from a backup that \
-             has no checkpoint of this task, and no report was recorded next to the files in {}. \
-             To use a checkpoint from there, submit a job whose command names it",
-            input.attempt,
-            path.display()
-        ));
-    }
-    Some(format!(
-        "attempt {} starts from the beginning: attempt {attempt} wrote files to {} but reported no \
-         checkpoint. Replace checkpoint.mode with checkpoint.format, or call `yard report`",
-        input.attempt,
-        path.display()
-    ))
+    let CheckpointFilesInput { settings, attempt, .. } = input;
+    let starts_over = settings.is_published_mode && settings.last_checkpoint.is_none();
+    let task_directory = input.directory().parent()?.display();
+    let cause = if settings.is_after_cluster_restore {
+        format!(
+            "the cluster was restored from a backup that has no checkpoint of this task, and no \
+             report was recorded in {task_directory}. To use a checkpoint from there, submit a \
+             job whose command names it"
+        )
+    } else {
+        format!(
+            "the earlier attempts reported no checkpoint. If they saved one in {task_directory}, \
+             replace checkpoint.mode with checkpoint.format, or call `yard report`"
+        )
+    };
+    (starts_over && *attempt > 1 && input.node_index == 0)
+        .then(|| format!("attempt {attempt} starts from the beginning: {cause}"))
 }
 
 /// Chooses the checkpoint by scanning the directory. Reports are not enough: a node may die between
@@ -173,7 +137,7 @@ fn choose_from_directory(
     let scan = layout::scan(format, input.directory());
     let scan = scan.map_err(|error| format!("cannot list {}: {error}", input.directory))?;
     if let Some(last_checkpoint) =
-        input.last_checkpoint.as_ref().filter(|_| scan.complete_checkpoints.is_empty())
+        input.settings.last_checkpoint.as_ref().filter(|_| scan.complete_checkpoints.is_empty())
     {
         let (last_path, _) = last_checkpoint;
         let incomplete_last =
@@ -235,7 +199,7 @@ fn start_note(
             )
         });
     };
-    let remark = match &input.last_checkpoint {
+    let remark = match &input.settings.last_checkpoint {
         _ if *attempt == 1 => {
             "; an earlier job saved it, so use another checkpoint.dir to start from the \
              beginning"

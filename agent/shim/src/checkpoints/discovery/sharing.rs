@@ -38,13 +38,15 @@ const LOCAL_FILE_SYSTEMS: [FsType; 6] = [
 /// The file system on which a node finds `checkpoint.dir`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Encode, Decode, Serialize, Deserialize)]
 #[cbor(index_only)]
-pub(crate) enum Storage {
+pub enum Storage {
     /// Any other file system, such as NFS. Also used if the node has not checked.
     #[default]
     #[n(0)]
     Other,
+    /// A file system on the node's own disk.
     #[n(1)]
     LocalDisk,
+    /// A FUSE mount.
     #[n(2)]
     Fuse,
 }
@@ -61,9 +63,11 @@ pub(super) enum SharingProblem {
 impl Storage {
     /// The storage of the directory, or of its nearest existing ancestor.
     pub(super) fn of(input: &CheckpointFilesInput) -> Storage {
-        let mut paths = Path::new(&input.configured_directory).ancestors();
-        let stats =
-            input.should_check_dir_is_shared.then(|| paths.find_map(|path| statfs(path).ok()));
+        let mut paths = Path::new(&*input.settings.dir).ancestors();
+        let stats = input
+            .settings
+            .should_check_dir_is_shared
+            .then(|| paths.find_map(|path| statfs(path).ok()));
         match stats.flatten().map(|stats| stats.filesystem_type()) {
             Some(FUSE_SUPER_MAGIC) => Storage::Fuse,
             Some(kind) if LOCAL_FILE_SYSTEMS.contains(&kind) => Storage::LocalDisk,
@@ -102,10 +106,10 @@ pub(super) fn write_node_marker(
     input: &CheckpointFilesInput,
     resume_from: &Option<CheckpointLocation>,
 ) {
-    if !input.should_check_dir_is_shared {
+    if !input.settings.should_check_dir_is_shared {
         return;
     }
-    let checkpoint_dir = Path::new(&input.configured_directory);
+    let checkpoint_dir = Path::new(&*input.settings.dir);
     let directory = checkpoint_dir.ancestors().find(|path| path.is_dir());
     let Some(directory) = directory.filter(|directory| !is_on_fuse(directory)) else { return };
     let marker_path = |attempt| directory.join(marker_file_name(input, attempt, input.node_index));
@@ -123,7 +127,7 @@ fn take_marker(input: &CheckpointFilesInput, node_index: usize) -> Option<String
         let _ = fs::remove_file(path);
         Ok(text)
     };
-    let checkpoint_dir = Path::new(&input.configured_directory);
+    let checkpoint_dir = Path::new(&*input.settings.dir);
     checkpoint_dir.ancestors().find_map(|directory| read_and_remove(directory.join(&name)).ok())
 }
 
@@ -131,7 +135,7 @@ fn take_marker(input: &CheckpointFilesInput, node_index: usize) -> Option<String
 pub(super) fn check_markers(input: &CheckpointFilesInput) -> Option<SharingProblem> {
     // If this node wrote no marker, for example on FUSE, it cannot expect markers from the others.
     let first_node_marker =
-        input.should_check_dir_is_shared.then(|| take_marker(input, 0)).flatten()?;
+        input.settings.should_check_dir_is_shared.then(|| take_marker(input, 0)).flatten()?;
     let mut missing_nodes: Vec<usize> = (1..input.node_names.len()).collect();
     let mut differing_nodes = vec![];
     let deadline = Instant::now() + VISIBILITY_TIMEOUT;

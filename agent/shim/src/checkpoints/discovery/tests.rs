@@ -9,6 +9,7 @@ use crate::checkpoints::files::integrity;
 use std::fs;
 use std::path::PathBuf;
 use tempfile::TempDir;
+use yard_core::launch::CheckpointSettings;
 
 /// The archive that `torch.save` writes for a dictionary of small integers, reduced to the parts
 /// that are read.
@@ -60,8 +61,11 @@ impl Fixture {
         let root = directory.path().display().to_string();
         let input = CheckpointFilesInput {
             directory: root.clone(),
-            configured_directory: root,
-            format: format.map(Into::into),
+            settings: CheckpointSettings {
+                dir: root.into(),
+                format: format.map(Into::into),
+                ..CheckpointSettings::default()
+            },
             attempt: 2,
             node_names: vec!["n1".into(), "n2".into()],
             ..CheckpointFilesInput::default()
@@ -258,9 +262,9 @@ fn a_truncated_or_outdated_last_ckpt_becomes_a_copy_of_the_newest_checkpoint() {
 fn a_missing_checkpoint_falls_back_to_the_previous_one_or_the_error_names_its_node() {
     for format in [None, Some("s*")] {
         let mut fixture = Fixture::new(format);
-        fixture.input.last_checkpoint = fixture.path_and_step("s2", 2);
-        fixture.input.previous_checkpoint = fixture.path_and_step("s1", 1);
-        fixture.input.reporting_node = Some("n7".into());
+        fixture.input.settings.last_checkpoint = fixture.path_and_step("s2", 2);
+        fixture.input.settings.previous_checkpoint = fixture.path_and_step("s1", 1);
+        fixture.input.settings.reporting_node = Some("n7".into());
         let failure = resume::choose_and_prepare(&fixture.input).unwrap_err();
         let expected_phrases = ["saved on node n7", "does not exist on node n1", "all nodes share"];
         assert!(
@@ -270,7 +274,8 @@ fn a_missing_checkpoint_falls_back_to_the_previous_one_or_the_error_names_its_no
         fixture.write("s1", b"weights");
         let ResumeChoice { resume_from, notes, .. } = fixture.choose_checkpoint();
         assert!(
-            resume_from == fixture.input.previous_checkpoint && notes[0].contains("s2 (step 2"),
+            resume_from == fixture.input.settings.previous_checkpoint
+                && notes[0].contains("s2 (step 2"),
             "{notes:?}"
         );
     }
@@ -281,24 +286,24 @@ fn a_missing_checkpoint_falls_back_to_the_previous_one_or_the_error_names_its_no
 fn markers_reveal_an_unshared_directory_or_a_different_step_and_are_removed() {
     let mut fixture = Fixture::new(None);
     let unshared_fixture = Fixture::new(None);
-    fixture.input.should_check_dir_is_shared = true;
+    fixture.input.settings.should_check_dir_is_shared = true;
     let check_with_second_node = |root: &str, step| {
         sharing::write_node_marker(&fixture.input, &fixture.path_and_step("s", 1));
         let second_node_input = CheckpointFilesInput {
             node_index: 1,
-            configured_directory: root.into(),
+            settings: CheckpointSettings { dir: root.into(), ..fixture.input.settings.clone() },
             ..fixture.input.clone()
         };
         sharing::write_node_marker(&second_node_input, &fixture.path_and_step("s", step));
         sharing::check_markers(&fixture.input)
     };
-    assert_eq!(check_with_second_node(&fixture.input.configured_directory, 1), None);
+    assert_eq!(check_with_second_node(&fixture.input.settings.dir, 1), None);
     assert_eq!(
-        check_with_second_node(&fixture.input.configured_directory, 2),
+        check_with_second_node(&fixture.input.settings.dir, 2),
         Some(SharingProblem::DifferentStep("n2".into()))
     );
     assert_eq!(
-        check_with_second_node(&unshared_fixture.input.configured_directory, 1),
+        check_with_second_node(&unshared_fixture.input.settings.dir, 1),
         Some(SharingProblem::NotShared("n2".into()))
     );
     assert_eq!(fs::read_dir(fixture.path_of("")).unwrap().count(), 0);
@@ -333,10 +338,10 @@ fn only_a_local_disk_next_to_a_fuse_mount_is_a_missing_mount() {
 #[test]
 fn a_checkpoint_that_is_missing_on_a_local_disk_is_not_yet_blamed_on_the_job() {
     let mut fixture = Fixture::new(None);
-    fixture.input.configured_directory = "/dev/shm/yard-no-such-directory".into();
-    fixture.input.directory.clone_from(&fixture.input.configured_directory);
-    fixture.input.last_checkpoint = fixture.path_and_step("s2", 2);
-    fixture.input.should_check_dir_is_shared = true;
+    fixture.input.settings.dir = "/dev/shm/yard-no-such-directory".into();
+    fixture.input.directory = fixture.input.settings.dir.to_string();
+    fixture.input.settings.last_checkpoint = fixture.path_and_step("s2", 2);
+    fixture.input.settings.should_check_dir_is_shared = true;
     let ResumeChoice { storage, deferred_failure, .. } = fixture.choose_checkpoint();
     assert_eq!(storage, Storage::LocalDisk);
     assert!(deferred_failure.unwrap().contains("does not exist on node n1"));

@@ -5,7 +5,7 @@ use super::integrity;
 use super::pickle_prefix::PicklePrefix;
 use crate::limits::{CHECKPOINT_DEPTH_MAX, CHECKPOINT_ENTRIES_MAX};
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fs;
 use std::io::{self, ErrorKind, Read};
 use std::path::{Path, PathBuf};
@@ -169,6 +169,22 @@ pub(crate) fn walk(directory: &Path, mut visit: impl FnMut(&Path) -> bool) -> io
     Ok(())
 }
 
+/// The first entry below `directory` that matches. The search skips the entries, and all below
+/// them, for which `is_searched` is false. A directory that cannot be listed has none.
+pub(crate) fn find(
+    directory: &Path,
+    is_searched: impl Fn(&Path) -> bool,
+    matches: impl Fn(&Path) -> bool,
+) -> Option<PathBuf> {
+    let mut found = None;
+    let _ = walk(directory, |path| {
+        let is_searched = found.is_none() && is_searched(path);
+        found = found.take().or_else(|| (is_searched && matches(path)).then(|| path.into()));
+        is_searched
+    });
+    found
+}
+
 /// Whether the error means that a subdirectory was removed in the meantime, or is private like
 /// `lost+found`.
 fn is_inaccessible(error: &io::Error) -> bool {
@@ -240,17 +256,6 @@ pub(crate) fn step_in_name(path: &Path) -> Option<u64> {
     rest.split(|character: char| !character.is_ascii_digit()).next()?.parse().ok()
 }
 
-/// Whether a checkpoint is a directory that lacks the files of rank 0. Only rank 0 deletes old
-/// checkpoints, so the job never deletes such a directory.
-pub(crate) fn has_only_shards(format: &CheckpointFormat, checkpoint: &Path) -> bool {
-    let first_rank_files: &[&str] = match format {
-        CheckpointFormat::HuggingFace => &["trainer_state.json"],
-        CheckpointFormat::Lightning => &["latest", "meta.pt"],
-        CheckpointFormat::Pattern(_) => return false,
-    };
-    checkpoint.is_dir() && !first_rank_files.iter().any(|name| checkpoint.join(name).exists())
-}
-
 /// Whether a name is that of a *rank file*: the file that each rank of Hugging Face's Trainer
 /// writes last, with its RNG state.
 pub(crate) fn is_rank_file(name: &str) -> bool {
@@ -265,16 +270,9 @@ pub(crate) fn is_rank_file(name: &str) -> bool {
 /// If the checkpoint does not record its world size, each of `node_count` nodes is assumed to have
 /// as many rank files as this directory. Pass 1 if the directory has the files of all nodes.
 pub(crate) fn required_rank_file_count(checkpoint: &Path, node_count: usize) -> u64 {
-    let entries = fs::read_dir(checkpoint).into_iter().flatten().flatten();
-    let names: Vec<String> =
-        entries.map(|entry| entry.file_name().to_string_lossy().into_owned()).collect();
-    let is_training_state = |name: &String| {
-        ["rng_state", "optimizer", "scheduler", "global_step"]
-            .iter()
-            .any(|part| name.contains(part))
-    };
+    let names = entry_names(checkpoint).unwrap_or_default();
     // With `save_only_model`, there is no training state. A single rank writes `rng_state.pth`.
-    if !names.iter().any(is_training_state) || names.iter().any(|name| name == "rng_state.pth") {
+    if !has_training_state(&names) || names.iter().any(|name| name == "rng_state.pth") {
         return 0;
     }
     let training_arguments = PicklePrefix::read(&checkpoint.join("training_args.bin")).ok();
@@ -306,10 +304,8 @@ fn lightning_step(path: &Path) -> Result<Option<u64>, String> {
 /// the background may store them in any order.
 fn check_trainer_files(checkpoint: &Path, visibility: Visibility) -> Result<(), String> {
     require_file(checkpoint, "trainer_state.json")?;
-    let entries =
-        fs::read_dir(checkpoint).map_err(|error| format!("cannot list the directory: {error}"));
-    let names: Vec<String> =
-        entries?.flatten().map(|entry| entry.file_name().to_string_lossy().into_owned()).collect();
+    let names =
+        entry_names(checkpoint).map_err(|error| format!("cannot list the directory: {error}"))?;
     let has_name_containing = |text: &str| names.iter().any(|name| name.contains(text));
     if has_name_containing("checkpoint-is-incomplete.txt") {
         return Err("the Trainer marked it as incomplete".into());
@@ -331,12 +327,8 @@ fn check_trainer_files(checkpoint: &Path, visibility: Visibility) -> Result<(), 
             .iter()
             .try_for_each(|shard| require_file(checkpoint, shard))?;
     }
-    let has_training_state = has_name_containing("rng_state")
-        || has_name_containing("optimizer")
-        || has_name_containing("scheduler")
-        || is_deepspeed;
     // With the Trainer's `save_only_model`, there is no training state, so the weights suffice.
-    if !has_training_state {
+    if !has_training_state(&names) {
         return Ok(());
     }
     if !is_deepspeed {
@@ -352,8 +344,21 @@ fn check_trainer_files(checkpoint: &Path, visibility: Visibility) -> Result<(), 
     (0..rank_count).try_for_each(|rank| require_file(checkpoint, &format!("rng_state_{rank}.pth")))
 }
 
+/// Whether a checkpoint of the Trainer with these entries has more than the weights.
+fn has_training_state(names: &[String]) -> bool {
+    let parts = ["rng_state", "optimizer", "scheduler", "global_step"];
+    names.iter().any(|name| parts.iter().any(|part| name.contains(part)))
+}
+
+fn entry_names(directory: &Path) -> io::Result<Vec<String>> {
+    Ok(fs::read_dir(directory)?
+        .flatten()
+        .map(|it| it.file_name().to_string_lossy().into())
+        .collect())
+}
+
 /// The files that the index of a sharded model names.
-fn shard_file_names(index_path: &Path) -> Vec<String> {
+fn shard_file_names(index_path: &Path) -> BTreeSet<String> {
     #[derive(serde::Deserialize)]
     struct Index {
         weight_map: BTreeMap<String, String>,
@@ -361,9 +366,5 @@ fn shard_file_names(index_path: &Path) -> Vec<String> {
     let file = integrity::open_nonblocking(index_path)
         .map(|file| io::BufReader::new(file.take(INDEX_BYTES_MAX)));
     let index = file.ok().and_then(|file| serde_json::from_reader::<_, Index>(file).ok());
-    let mut shards: Vec<String> =
-        index.into_iter().flat_map(|index| index.weight_map.into_values()).collect();
-    shards.sort_unstable();
-    shards.dedup();
-    shards
+    index.into_iter().flat_map(|index| index.weight_map.into_values()).collect()
 }

@@ -65,7 +65,7 @@ pub(crate) enum Kind {
 }
 
 /// Identifies the content of a file. A rename or a new hard link does not change it.
-#[derive(Clone, Copy, Debug, Hash, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
+#[derive(Clone, Copy, Debug, Default, Hash, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 pub(crate) struct Version {
     #[n(0)]
     pub(crate) inode: u64,

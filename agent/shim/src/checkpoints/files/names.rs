@@ -187,7 +187,8 @@ pub(crate) fn numbered_entry(name: &str, accepts_any_number: bool) -> Option<Num
     })
 }
 
-fn replace_numbers(
+/// Writes `*` in place of some of a text's numbers.
+pub(crate) fn replace_numbers(
     text: &str,
     numbers: &[Number],
     mut is_replaced: impl FnMut(&Number) -> bool,

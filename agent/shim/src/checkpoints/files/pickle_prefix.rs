@@ -35,6 +35,12 @@ impl PicklePrefix {
         occurrence_offsets(&self.bytes, text.as_bytes()).next().is_some()
     }
 
+    /// Whether the value `True` is stored under this key.
+    pub(crate) fn is_true(&self, key: &str) -> bool {
+        // The opcode NEWTRUE.
+        self.values_of(key).any(|value_bytes| value_bytes.starts_with(&[0x88]))
+    }
+
     /// The first string that is stored under this key.
     pub(crate) fn find_string(&self, key: &str) -> Option<String> {
         self.values_of(key).find_map(|value_bytes| {

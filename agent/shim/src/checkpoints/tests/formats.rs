@@ -94,3 +94,12 @@ fn the_checkpoints_that_rank_0_has_deleted_are_deleted_on_the_other_nodes() {
         assert_eq!(node.files(), expected);
     }
 }
+
+#[test]
+fn the_first_node_lists_the_sharded_checkpoints_of_the_trainer_and_of_lightning() {
+    let trainer = Node::with_files(Some("huggingface"), &["checkpoint-9/a", "checkpoint-10/a"]);
+    assert_eq!(pruning::kept_steps(&trainer.plan, 10), [10, 9]);
+    let names = ["v0/step=10.ckpt/a", "v0/step=9.ckpt/a", "v0/step=8.ckpt", "v0/last.ckpt/a"];
+    let lightning = Node::with_files(Some("lightning"), &names);
+    assert_eq!(pruning::kept_steps(&lightning.plan, 10), [10, 9]);
+}

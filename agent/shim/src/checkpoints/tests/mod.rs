@@ -193,7 +193,6 @@ impl Node {
         let input = CaptureInput {
             has_succeeded,
             shared_count_max: SharedArchive::count_max(self.plan.node_count as usize),
-            uses_chunks: true,
             ..CaptureInput::default()
         };
         let files = (&self.plan, self.directory.path());

@@ -134,7 +134,7 @@ pub(super) fn reported(
     is_reporter: bool,
 ) -> CaptureInput {
     let report = Some(Report { path: path.into(), step, is_reporter, reported_at });
-    CaptureInput { report, uses_chunks: true, ..CaptureInput::default() }
+    CaptureInput { report, ..CaptureInput::default() }
 }
 
 #[test]
@@ -223,21 +223,19 @@ fn identical_and_empty_files_are_restored_with_their_contents() {
 }
 
 #[test]
-fn large_files_are_chunked_and_aligned_only_if_all_agents_can_verify_them() {
+fn large_files_are_chunked_and_aligned() {
     let node = Node::with_files(None, &["s-1/small"]);
     let large: Vec<u8> = [vec![1; CHUNK_BYTES as usize], vec![2; 5]].concat();
     for name in ["s-1/a", "s-1/a-copy"] {
         node.write(name, &large);
     }
-    for (uses_chunks, chunk_count) in [(true, 4), (false, 3)] {
-        let part = node.capture(CaptureInput { uses_chunks, ..input("s-1", 1) });
-        let manifest_range = manifest_byte_range(&part.data[0], usize::MAX).unwrap().unwrap();
-        assert_eq!(manifest_range.end.is_multiple_of(4_096), uses_chunks);
-        let manifest = Manifest::from_bytes(&part.data[0][manifest_range]).unwrap();
-        assert_eq!(manifest.chunks().len(), chunk_count);
-        let (target, _) = Node::unstarted(None, false).started(&[&part], "");
-        assert!(fs::read(target.path("s-1/a-copy")).unwrap() == large);
-    }
+    let part = node.capture(input("s-1", 1));
+    let manifest_range = manifest_byte_range(&part.data[0], usize::MAX).unwrap().unwrap();
+    assert!(manifest_range.end.is_multiple_of(4_096));
+    let manifest = Manifest::from_bytes(&part.data[0][manifest_range]).unwrap();
+    assert_eq!(manifest.chunks().len(), 4);
+    let (target, _) = Node::unstarted(None, false).started(&[&part], "");
+    assert!(fs::read(target.path("s-1/a-copy")).unwrap() == large);
 }
 
 #[test]
@@ -320,8 +318,11 @@ fn hugging_face_parts_count_their_rank_files_and_keep_the_best_checkpoint() {
     let outcome = other_node.try_capture(CaptureInput { known_sequence, ..input });
     assert!(matches!(outcome, Err(CaptureOutcome::Unchanged(_))));
     // Only rank 0 deletes old checkpoints, and it cannot reach this node's shard of
-    // `checkpoint-20`. So the capture must delete that shard.
-    assert_eq!(other_node.files(), ["checkpoint-30/rng_state_1.pth"], "the old shard is deleted");
+    // `checkpoint-20`. So a capture must delete that shard, but only once rank 0 has.
+    for (kept_steps, has_old_shard) in [(vec![30, 20], true), (vec![30, 10], false)] {
+        other_node.capture(CaptureInput { kept_steps, ..foreign_input("checkpoint-30", 30) });
+        assert_eq!(other_node.path("checkpoint-20").exists(), has_old_shard);
+    }
 }
 
 #[test]

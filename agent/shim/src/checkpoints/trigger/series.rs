@@ -7,8 +7,9 @@
 //! belong to other checkpoints. An ambiguous entry is never assigned to another checkpoint, since
 //! it would then be omitted from the archive.
 
+use crate::checkpoints::files::names;
 use std::collections::BTreeMap;
-use yard_common::save_name::{COUNTER_WORDS, SHARD_WORDS};
+use yard_common::save_name::{Number, Role, counters_of, numbers_in};
 
 /// How an entry relates to one checkpoint.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -25,57 +26,29 @@ pub(crate) enum Relation {
 }
 
 /// A name, split into its numbers and the text around them.
-#[derive(Debug, PartialEq, Eq)]
 struct NumberedName {
-    /// The name, with `/` in place of each number. No file name contains that character.
+    /// The name, with `*` in place of each number.
     series: String,
-    numbers: Vec<u64>,
+    numbers: Vec<Number>,
 }
 
 impl NumberedName {
     fn parse(name: &str) -> NumberedName {
-        let mut series = String::new();
-        let mut numbers: Vec<u64> = Vec::new();
-        for character in name.chars() {
-            let Some(digit) = character.to_digit(10) else {
-                series.push(character);
-                continue;
-            };
-            match numbers.last_mut().filter(|_| series.ends_with('/')) {
-                Some(number) => *number = number.saturating_mul(10).saturating_add(digit.into()),
-                None => {
-                    series.push('/');
-                    numbers.push(digit.into());
-                }
-            }
-        }
-        NumberedName { series, numbers }
-    }
-
-    /// Whether the last word before the number at `position` is one of `words`.
-    fn follows(&self, position: usize, words: &[&str]) -> bool {
-        let text_before = self.series.split('/').nth(position).unwrap_or_default();
-        let mut previous_words = text_before.rsplit(|character: char| !character.is_alphabetic());
-        let last_word = previous_words.find(|word| !word.is_empty()).unwrap_or_default();
-        words.contains(&last_word.to_lowercase().as_str())
+        let numbers = numbers_in(name, /* is_directory */ false);
+        NumberedName { series: names::replace_numbers(name, &numbers, |_| true), numbers }
     }
 
     /// The positions that have `number`, except those where it numbers a shard, as in `rank5`.
     fn positions_of(&self, number: u64) -> impl Iterator<Item = usize> {
         (0..self.numbers.len()).filter(move |position| {
-            self.numbers[*position] == number && !self.follows(*position, &SHARD_WORDS)
+            self.numbers[*position].value == number && self.numbers[*position].role != Role::Shard
         })
     }
 
     /// The name's *counter*, the number that identifies the checkpoint: `step` if the name contains
     /// it, and otherwise a count as in `epoch-3`.
     fn counter(&self, step: u64) -> Option<u64> {
-        if self.positions_of(step).next().is_some() {
-            return Some(step);
-        }
-        let mut positions = 0..self.numbers.len();
-        let position = positions.rfind(|position| self.follows(*position, &COUNTER_WORDS))?;
-        Some(self.numbers[position])
+        self.positions_of(step).next().map(|_| step).or(counters_of(&self.numbers).last())
     }
 }
 
@@ -106,7 +79,7 @@ pub(crate) fn relate(names: &[&str], reported_name: &str, step: u64) -> Vec<Rela
     }
     let relation_of = |name: &NumberedName| {
         let positions = positions_by_series.get(&*name.series).map_or(&[][..], Vec::as_slice);
-        let mut numbers = positions.iter().map(|position| name.numbers[*position]);
+        let mut numbers = positions.iter().filter_map(|at| Some(name.numbers.get(*at)?.value));
         if numbers.clone().any(|number| number == counter) {
             return Relation::Same;
         }

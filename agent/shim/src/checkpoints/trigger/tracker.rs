@@ -89,7 +89,7 @@ pub(crate) struct Tracker {
     pub(crate) needs_number: bool,
 }
 
-#[derive(Clone, Copy, Debug, Encode, Decode)]
+#[derive(Clone, Copy, Debug, Default, Encode, Decode)]
 pub(crate) struct TrackedFile {
     #[n(0)]
     pub(crate) version: Version,
@@ -111,7 +111,7 @@ pub(crate) struct TrackedFile {
 }
 
 /// Where the current version of a file comes from. A node captures only its own files.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Encode, Decode)]
 #[cbor(index_only)]
 pub(crate) enum Owner {
     /// The job's code or its prepare steps, which each attempt gets again.
@@ -119,6 +119,7 @@ pub(crate) enum Owner {
     Code,
     #[n(1)]
     OtherNode,
+    #[default]
     #[n(2)]
     ThisNode,
 }
@@ -183,21 +184,6 @@ pub(crate) struct Checks {
     pub(crate) is_gang: bool,
     /// Whether the job has read a restored file; `None` if the file system does not show that.
     pub(crate) has_read_restored: Option<bool>,
-}
-
-impl TrackedFile {
-    /// A file that exists when the tracking begins.
-    pub(crate) fn existing(version: Version, owner: Owner, is_log: bool) -> TrackedFile {
-        TrackedFile {
-            version,
-            owner,
-            content: Content::default(),
-            open_since_ms: None,
-            append_count: 0,
-            is_log,
-            is_database: false,
-        }
-    }
 }
 
 impl Tracker {

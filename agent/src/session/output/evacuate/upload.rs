@@ -325,12 +325,7 @@ impl<'a> Uploader<'a> {
     }
 
     fn get_or_connect(&self, id: MemberId, address: &str) -> Result<link::Client, Status> {
-        let cluster = &self.session.cluster;
-        let connect = || {
-            let relay = cluster.relay_address_for(address);
-            let client = link::client_for_member(relay.as_deref(), id, address, &cluster.tls);
-            client.map_err(|error| Status::unavailable(error.to_string()))
-        };
+        let connect = || self.session.cluster.new_client(id, address);
         self.lock_clients().entry(id).or_insert_with(connect).clone()
     }
 }
