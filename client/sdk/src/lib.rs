@@ -30,7 +30,6 @@ pub mod adjust;
 mod batch_manifest;
 #[doc(hidden)]
 pub mod batchai;
-mod checkpoint_advice;
 mod cluster;
 #[doc(hidden)]
 pub mod code;

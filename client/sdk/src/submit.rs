@@ -201,7 +201,6 @@ pub fn report_warnings(
         prepared.warnings.iter().chain(bundle.into_iter().flat_map(|bundle| &bundle.warnings));
     let all_warnings = local_warnings
         .cloned()
-        .chain(crate::checkpoint_advice::warnings(&prepared.as_written(), bundle))
         .chain(coordinator_warnings.iter().map(|warning| Diagnostic::from(warning).to_string()));
     let warnings: Vec<String> = all_warnings.collect();
     let count = warnings.len();

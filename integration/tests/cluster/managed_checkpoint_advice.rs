@@ -81,24 +81,10 @@ fn likely_mistakes_are_reported_at_submission() {
         write_job(&cluster, fields, "python3 train.py");
         cluster.yard(&["submit", "--dry-run", "job.yaml"]).run()
     };
-    write_file(&cluster, "train.py", "train(output_dir='out', load_best_model_at_end=True)");
     dry_run("checkpoint: huggingface")
         .assert_stderr_has(&["write checkpoint: {format: huggingface}"]);
     dry_run("checkpoint: {dir: 's3://b/ck', format: huggingface}")
         .assert_stderr_has(&["this is a URL, not a path", "omit checkpoint.dir"]);
-    dry_run("checkpoint: {format: huggingface}\nnodes: 2")
-        .assert_stderr_has(&["also set save_on_each_node"]);
-    let unused_directory_warning = "nor its code mentions $YARD_CHECKPOINT_DIR";
-    let job_variants =
-        ["checkpoint: {format: huggingface}", "checkpoint: {format: huggingface}\ncode: ."];
-    for fields in job_variants {
-        dry_run(fields).assert_stderr_has(&[unused_directory_warning]);
-    }
-    write_file(&cluster, "settings.py", "OUT = os.environ['YARD_CHECKPOINT_DIR']");
-    for fields in job_variants {
-        let result = dry_run(fields);
-        assert!(!result.stderr.contains("checkpoint"), "{result}");
-    }
 }
 
 #[test]
@@ -109,6 +95,28 @@ fn checkpoints_in_the_working_directory_cause_a_warning() {
         "warning: checkpoint: nothing was stored from $YARD_CHECKPOINT_DIR",
         "if these are checkpoints, no attempt resumes from them",
     ]);
+}
+
+#[test]
+#[ignore = "waits for two searches of the working directory"]
+fn a_running_job_without_a_save_is_warned_of_a_model_outside_its_preserved_paths() {
+    let cluster = Cluster::start(1);
+    let submit = |checkpoint: &str, save: &str| {
+        let script = format!("sleep 1; mkdir ck out; {save}; exec sleep 1000");
+        write_job(&cluster, &format!("checkpoint: {{{checkpoint}}}\ncode: ."), &script);
+        cluster.submit(&["job.yaml"])
+    };
+    let warnings = |job| cluster.job(job)["warnings"].to_string();
+    let saving_job = submit("path: ck", "echo w | tee ck/last.pt > out/model.pt");
+    let cases = [
+        ("format: huggingface", "out/model.pt, which is outside $YARD_CHECKPOINT_DIR"),
+        ("path: ck", "write checkpoint: {path: out}"),
+    ];
+    for (job, warning) in cases.map(|(it, warning)| (submit(it, "echo w > out/model.pt"), warning))
+    {
+        await_some(warning, || warnings(job).contains(warning).then_some(()));
+    }
+    assert!(!warnings(saving_job).contains("outside"), "{}", warnings(saving_job));
 }
 
 #[test]

@@ -7,17 +7,11 @@ use std::path::Path;
 use yard_common::id::TaskIndex;
 use yard_common::limits::CHECKPOINT_NOTE_PREFIX;
 use yard_common::spec::JobSpec;
-use yard_common::spec::policy::{Checkpoint, CheckpointMode};
+use yard_common::spec::policy::CheckpointMode;
 use yard_common::spec::run::Command;
 use yard_core::job::{CompiledJob, IsolationClass};
 use yard_core::state::{Job, State, TaskPhase, TaskStatus};
 use yard_proto::v1::{Explanation, Warning};
-
-/// Prefixes of the options of the Hugging Face Trainer and of Lightning that name the checkpoint to
-/// resume from. An empty value does not disable such an option: the program tries to load it as a
-/// path.
-const RESUME_OPTION_PREFIXES: [&str; 3] =
-    ["--resume_from_checkpoint", "--resume-from-checkpoint", "--ckpt"];
 
 /// A note for a task that has never reported a checkpoint. `None` unless the missing checkpoint
 /// matters now: a stop is waiting for one, or the next attempt will have none to resume from. Also
@@ -69,17 +63,25 @@ pub(super) fn no_checkpoint_note(
     Some(format!("{CHECKPOINT_NOTE_PREFIX}{text}"))
 }
 
-/// The warnings for a job that is being submitted: its checkpoints may be overwritten, or may not
-/// be found.
-pub(crate) fn submission_warnings(spec: &JobSpec, compiled: &CompiledJob) -> Vec<Warning> {
-    let checkpoint_warnings = spec.checkpoint.iter().flat_map(|checkpoint| {
-        [
-            overlapping_attempts_warning(checkpoint, compiled),
-            empty_resume_path_warning(&command_text(spec)),
-            super::managed_checkpoint_advice::launcher_warning(spec),
-        ]
-    });
-    checkpoint_warnings.flatten().collect()
+/// The warning for a job that is being submitted, if its checkpoints may be overwritten.
+pub(crate) fn overlapping_attempts_warning(
+    spec: &JobSpec,
+    compiled: &CompiledJob,
+) -> Option<Warning> {
+    let checkpoint = spec.checkpoint.as_ref()?;
+    let may_overlap = checkpoint.mode == CheckpointMode::Simple
+        && compiled.isolation.class == IsolationClass::Fenced;
+    // With `checkpoint.format`, no warning is needed: all attempts must share one directory, and
+    // the shim verifies its files before each attempt.
+    (may_overlap && checkpoint.format.is_none() && !checkpoint.has_snapshots()).then(|| {
+        let message = format!(
+            "all attempts write to {}, so an attempt may load a partly written checkpoint",
+            checkpoint.dir
+        );
+        let fix = "set checkpoint.format (huggingface, lightning or a pattern), or use \
+                   checkpoint.mode: published and call `yard report`";
+        warning("checkpoint.dir", message, fix)
+    })
 }
 
 /// The warning for a `checkpoint.dir` below the job's `workdir`, if the ranks start in the
@@ -126,43 +128,6 @@ pub(crate) fn command_text(spec: &JobSpec) -> String {
     words.chain(spec.args.iter().map(|word| word.as_str())).collect::<Vec<_>>().join(" ")
 }
 
-fn overlapping_attempts_warning(
-    checkpoint: &Checkpoint,
-    compiled: &CompiledJob,
-) -> Option<Warning> {
-    let may_overlap = checkpoint.mode == CheckpointMode::Simple
-        && compiled.isolation.class == IsolationClass::Fenced;
-    // With `checkpoint.format`, no warning is needed: all attempts must share one directory, and
-    // the shim verifies its files before each attempt.
-    (may_overlap && checkpoint.format.is_none() && !checkpoint.has_snapshots()).then(|| {
-        let message = format!(
-            "all attempts write to {}, so an attempt may load a partly written checkpoint",
-            checkpoint.dir
-        );
-        let fix = "set checkpoint.format (huggingface, lightning or a pattern), or use \
-                   checkpoint.mode: published and call `yard report`";
-        warning("checkpoint.dir", message, fix)
-    })
-}
-
-/// The warning for a resume option whose value is `$YARD_RESUME_FROM`, which is empty in the first
-/// attempt.
-fn empty_resume_path_warning(command: &str) -> Option<Warning> {
-    let words: Vec<&str> = command.split([' ', '=']).filter(|word| !word.is_empty()).collect();
-    let option = words.windows(2).find_map(|pair| {
-        let [option, value] = *pair else { return None };
-        let is_resume_option =
-            RESUME_OPTION_PREFIXES.iter().any(|prefix| option.starts_with(prefix));
-        let is_variable = value.trim_matches(['"', '$', '{', '}', '\n']) == "YARD_RESUME_FROM";
-        (is_resume_option && is_variable).then_some(option)
-    });
-    // A second mention suggests that the script tests whether the variable is empty.
-    let option = option.filter(|_| command.matches("YARD_RESUME_FROM").count() == 1)?;
-    let message = format!("{option} gets an empty path in the first attempt");
-    let fix = format!("remove it from the command, and set checkpoint.resume_flag: {option}");
-    Some(warning("command", message, &fix))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -173,7 +138,7 @@ mod tests {
         let compiled = compile(&spec, &CompileContext::EMPTY);
         let refusals = super::super::submit::wrong_results::problems(&spec, &compiled);
         let refusals = refusals.into_iter().map(|(_, problem)| problem);
-        let findings = submission_warnings(&spec, &compiled).into_iter().chain(refusals);
+        let findings = overlapping_attempts_warning(&spec, &compiled).into_iter().chain(refusals);
         findings.map(|finding| finding.fix).collect()
     }
 
@@ -219,11 +184,6 @@ mod tests {
             (sweep_yaml, "outputs: {m: {path: m}}\ncommand: t\nworkdir: /w", "add code: ."),
             (sweep_yaml, "outputs: {m: {path: m}}\ncommand: t\nworkdir: /w\ncode: .", "relative"),
             (sweep_yaml, "outputs: {m: {path: m}}\ncommand: t\ncode: .", ""),
-            (
-                published_yaml,
-                &*format!("command: t {option}"),
-                "resume_flag: --resume_from_checkpoint",
-            ),
             (published_yaml, &*format!("command: t ${{YARD_RESUME_FROM:+{option}}}"), ""),
             (resume_flag_yaml, "command: t", ""),
             (resume_flag_yaml, "command: cd a && . env/bin/activate; t", ""),

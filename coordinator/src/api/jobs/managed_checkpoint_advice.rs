@@ -1,53 +1,17 @@
-//! Advice about managed checkpoints: the checks at submission, and the warnings of `yard why`.
+//! The warnings of `yard why` about managed checkpoints.
 
 use yard_common::id::{JobId, TaskId};
 use yard_common::limits::CHECKPOINT_NOTE_PREFIX;
-use yard_common::spec::JobSpec;
 use yard_common::spec::policy::Checkpoint;
-use yard_common::spec::run::Launch;
 use yard_core::checkpoints::{Archive, DurableStorage};
 use yard_core::state::{Job, State};
 use yard_present::view::{checkpoint_status, remark};
 use yard_proto::v1;
 
-/// The role of TensorFlow's parameter servers.
-const PARAMETER_SERVER_ROLE: &str = "ps";
-
 /// A checkpoint that is larger by less than this has probably only a longer log.
 const GROWTH_BYTES_MIN: u64 = 1 << 20;
 
 const DAY_MS: u64 = 24 * 60 * 60 * 1_000;
-
-/// Warns if a multi-node job has managed checkpoints, but probably needs a shared directory. Some
-/// launchers are typically used with a checkpoint library that reads the files of other nodes while
-/// it saves.
-pub(super) fn launcher_warning(spec: &JobSpec) -> Option<v1::Warning> {
-    let role_node_count: u32 = spec.roles.iter().map(|role| role.nodes.max()).sum();
-    if !is_managed(spec) || spec.nodes.max().max(role_node_count) < 2 {
-        return None;
-    }
-    let has_parameter_servers =
-        spec.roles.iter().any(|role| role.name.as_str() == PARAMETER_SERVER_ROLE);
-    let libraries = [
-        (spec.launch == Launch::Jax, "Orbax"),
-        (spec.launch == Launch::Ray, "Ray Train"),
-        (
-            spec.launch == Launch::Tensorflow && has_parameter_servers,
-            "TensorFlow with parameter servers",
-        ),
-    ];
-    let (_, library) = libraries.into_iter().find(|(applies, _)| *applies)?;
-    Some(v1::Warning {
-        field: "checkpoint".into(),
-        message: format!(
-            "without checkpoint.dir, each node sees only its own files, but {library} needs a \
-             directory that all nodes share"
-        ),
-        fix: "set checkpoint.dir to shared storage, unless no rank reads another node's files \
-              while it saves"
-            .into(),
-    })
-}
 
 /// The warnings about the checkpoints of the task that `explanation` describes. If the request is
 /// for a whole array and that task has no warnings, returns the warnings of another task.
@@ -172,21 +136,9 @@ fn is_failed_removal_of_directory(line: &str) -> bool {
     names_directory && ["Permission denied", "resource busy"].iter().any(|text| line.contains(text))
 }
 
-fn is_managed(spec: &JobSpec) -> bool {
-    spec.checkpoint.as_ref().is_some_and(Checkpoint::is_managed)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    const MANAGED: &str = "checkpoint: {mode: published}";
-    const SHARED: &str = "checkpoint: {dir: /c, mode: published}";
-
-    fn parse(checkpoint: &str, fields: &str) -> JobSpec {
-        JobSpec::from_yaml(&format!("{checkpoint}\n{fields}"))
-            .unwrap_or_else(|problems| panic!("{problems}"))
-    }
 
     #[test]
     fn checkpoints_that_keep_growing_get_a_forecast() {
@@ -220,24 +172,5 @@ mod tests {
         let in_bucket = |quota_bytes| quota_warning(&status, (DurableStorage::Bucket, quota_bytes));
         assert!(in_bucket(128 << 30).unwrap().ends_with("raise bucket.size_mib"));
         assert_eq!(in_bucket(256 << 30), None);
-    }
-
-    #[test]
-    fn launchers_that_need_a_shared_directory_get_a_warning() {
-        let roles = "roles: [{name: ps, command: t}, {name: worker, command: t}]";
-        let parameter_servers = format!("launch: tensorflow\n{roles}");
-        for (checkpoint, fields, library) in [
-            (MANAGED, "launch: jax\nnodes: 2\ncommand: t", Some("Orbax")),
-            (MANAGED, "launch: ray\nnodes: 2\ncommand: t", Some("Ray Train")),
-            (MANAGED, &*parameter_servers, Some("parameter servers")),
-            (MANAGED, "launch: tensorflow\nnodes: 2\ncommand: t", None),
-            (MANAGED, "launch: jax\ncommand: t", None),
-            (SHARED, "launch: jax\nnodes: 2\ncommand: t", None),
-        ] {
-            let warning = launcher_warning(&parse(checkpoint, fields));
-            assert_eq!(warning.is_some(), library.is_some(), "{fields}");
-            let message = warning.unwrap_or_default().message;
-            assert!(message.contains(library.unwrap_or_default()), "{message}");
-        }
     }
 }

@@ -663,7 +663,8 @@ fn spec_warnings(state: &State, submission: &JobSubmission, spec: &JobSpec) -> V
     warnings.extend(resume_without_checkpoint_warning(spec));
     warnings.extend(secret_in_env_warning(spec));
     warnings.extend(repeated_trials::warning(state, submission, spec));
-    warnings.extend(super::checkpoint_advice::submission_warnings(spec, &submission.compiled));
+    warnings
+        .extend(super::checkpoint_advice::overlapping_attempts_warning(spec, &submission.compiled));
     let shapes =
         std::iter::once(&submission.compiled.shape).chain(&submission.compiled.other_shapes);
     let mut groups = shapes.flat_map(|shape| &shape.groups);
