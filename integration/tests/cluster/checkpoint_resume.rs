@@ -88,7 +88,10 @@ fn a_retry_gets_the_last_two_checkpoints_or_the_reason_why_it_has_none() {
     assert_eq!([bad_checkpoint_job, unreported_job].map(|job| cluster.wait(job)), [0, 0]);
     assert_eq!(yard_stdout(&cluster, "logs", bad_checkpoint_job), "bad\ngood\n");
     let why = yard_stdout(&cluster, "why", unreported_job);
-    assert!(why.contains("attempt 2 starts from the beginning: attempt 1 wrote files"), "{why}");
+    assert!(
+        why.contains("attempt 2 starts from the beginning: the earlier attempts reported no"),
+        "{why}"
+    );
 }
 
 #[test]
