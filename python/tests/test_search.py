@@ -2,9 +2,10 @@ import fractions
 import json
 import math
 
+import numpy as np
 import pytest
 import yardwork as yard
-from yardwork._search import _choices
+from yardwork._search import _choices, _space
 
 
 def space_of(params):
@@ -111,6 +112,10 @@ def test_python_spellings_of_a_space_equal_those_of_a_job_file():
     assert space_of(python) == space_of(file)
     with pytest.raises(yard.InvalidError, match="write '0.1..0.5' for a range"):
         space_of({"lr": (0.1, 0.5)})
+
+
+def test_a_numpy_function_is_labeled_by_its_name():
+    assert _space.label_choices([np.tanh, np.float32(0.5)])[0] == ["tanh", 0.5]
 
 
 def test_parameters_whose_objects_are_unavailable_are_not_returned_as_text(monkeypatch):

@@ -74,7 +74,7 @@ def _is_json(value: Any, sequences: tuple[type, ...]) -> bool:
 
 
 def _label(value: Any) -> Any:
-    if type(value).__module__ == "numpy":
+    if type(value).__module__ == "numpy" and hasattr(value, "tolist"):
         value = value.tolist()
     if _is_json(value, (list, tuple)):
         return value
