@@ -11,6 +11,7 @@
   const byId = (id) => document.getElementById(id);
   const edited = new WeakSet();
   let version = "none";
+  let submittedToken = null;
   let wake = () => {};
 
   function localizeTimes(root) {
@@ -125,14 +126,25 @@
   });
   addEventListener("keydown", (event) => {
     const search = document.querySelector("[name=q]");
-    if (event.key !== "/" || !search || event.target.matches("input, textarea, select")) return;
+    if (event.key !== "/" || event.target.closest("input, textarea, select, dialog")) return;
+    // Leaving a form would lose its input.
+    if (!search && (!byId("live") || event.target.closest("main form"))) return;
     event.preventDefault();
-    search.focus();
+    if (search) search.focus();
+    else location.assign(new URL("jobs#search", document.baseURI));
   });
+  // A sign-in link works once, and a second submission would drop the answer to the first.
+  addEventListener("submit", (event) => {
+    if (event.target !== byId("token")?.form) return;
+    if (submittedToken === byId("token").value) event.preventDefault();
+    submittedToken = byId("token").value;
+  });
+  addEventListener("pageshow", () => (submittedToken = null));
   addEventListener("input", ({ target }) => target.form && edited.add(target.form));
   addEventListener("visibilitychange", () => wake());
   addEventListener("hashchange", takeToken);
   takeToken();
+  if (location.hash === "#search") document.querySelector("[name=q]")?.focus();
   localizeTimes(document);
   labelWideTables(document);
   scrollToEnd();

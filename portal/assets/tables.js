@@ -2,11 +2,14 @@
 (() => {
   const COMPARED_MAX = 8;
   const LABELS_SHOWN_MAX = 12;
+  // Carries the selection to the next page of the same table.
+  const STORAGE_KEY = `selection ${location.pathname}`;
   const byId = (id) => document.getElementById(id);
   const checkboxes = () => [...document.querySelectorAll("[data-selects]")];
   // The label and operations of each selected row. A row stays selected even if an update moves it
   // off the page.
-  const selection = new Map();
+  const selection = new Map(JSON.parse(sessionStorage.getItem(STORAGE_KEY)));
+  sessionStorage.removeItem(STORAGE_KEY);
   const observer = new MutationObserver(showSelection);
 
   function setSelected(checkbox, isSelected) {
@@ -67,6 +70,9 @@
   });
   addEventListener("click", ({ target }) => {
     const { opens, operation, task } = target.dataset;
+    if (target.matches(".pager a")) {
+      sessionStorage.setItem(STORAGE_KEY, JSON.stringify([...selection]));
+    }
     if (opens && operation) fillSelectionDialog(byId(opens));
     if (opens && task) fillTaskDialog(byId(opens), task);
     if (target.id === "clear-selection") {
@@ -78,5 +84,6 @@
   if (byId("selection")) {
     const changes = { subtree: true, childList: true, attributes: true };
     observer.observe(byId("live"), changes);
+    showSelection();
   }
 })();

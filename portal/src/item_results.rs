@@ -1,9 +1,10 @@
 //! Reads the result or the error of each item of a map or a batch scoring job, as text for people.
 
 use crate::error::Result;
-use crate::files;
+use crate::file_part::read_part;
 use crate::preview::{self, PREVIEW_BYTES_MAX};
 use crate::python::{FunctionJob, map_records, score_lines};
+use std::io::BufRead;
 use yard_client::Client;
 use yard_present::text;
 use yard_proto::v1;
@@ -12,8 +13,12 @@ use yard_proto::v1;
 pub(crate) const BATCH_RESULTS_PATH: &str = "results/results.jsonl";
 /// The failed items, without their errors.
 pub(crate) const BATCH_FAILED_PATH: &str = "results/failed.jsonl";
-/// The part of the results that is searched for failed items.
-const SEARCHED_BYTES_MAX: u64 = 32 << 20;
+/// The start of a failed item's line, by which the workers also fill [`BATCH_FAILED_PATH`].
+const FAILED_LINE_PREFIX: &[u8] = br#"{"error":"#;
+/// The reads for the first results of a task of a map. A large value takes up to two.
+const MAP_PREVIEW_READS_MAX: usize = 32;
+/// Enough reads for the 255 MiB of results that a task of a map may have.
+const MAP_SEARCH_READS_MAX: usize = 2_048;
 /// The index of a DataFrame can make a line of `yard.score` 1 MiB long.
 const LINE_BYTES_MAX: usize = 4 << 20;
 const TEXT_CHARS_MAX: usize = 500;
@@ -37,27 +42,50 @@ pub(crate) struct ItemResults {
     pub(crate) is_partial: bool,
 }
 
-/// Which lines of a batch scoring job's results to read.
+/// Which items to read.
 #[derive(Clone, Copy)]
-pub(crate) struct BatchSelection {
+pub(crate) struct Selection {
+    /// Searches the whole file for failed items, instead of reading its start.
     pub(crate) only_failed: bool,
     pub(crate) rows_max: usize,
 }
 
-/// The first results of one task of a map. `location` is that of its [`map_records::PATH`].
+/// The first selected results of one task of a map. `location` is that of its
+/// [`map_records::PATH`].
 pub(crate) async fn read_map(
     client: &Client,
     location: &v1::FilePlace,
-    rows_max: usize,
+    Selection { only_failed, rows_max }: Selection,
 ) -> Result<ItemResults> {
-    let head = files::read_head(client, location, PREVIEW_BYTES_MAX).await?;
-    let mut records = map_records::parse(&head.bytes);
-    let to_row = |map_records::Record { position, outcome }| {
-        ItemResult::new(Some(position), /* item */ "", outcome)
-    };
-    let rows = records.by_ref().take(rows_max).map(to_row).collect();
-    let is_partial = records.next().is_some() || (head.bytes.len() as u64) < head.size_bytes;
-    Ok(ItemResults { rows, is_partial })
+    let mut rows = Vec::new();
+    let mut offset = 0;
+    for _ in 0..if only_failed { MAP_SEARCH_READS_MAX } else { MAP_PREVIEW_READS_MAX } {
+        let start = offset;
+        let part = read_part(client, location, start, PREVIEW_BYTES_MAX).await?;
+        for record in map_records::parse(&part.bytes) {
+            let end = offset.saturating_add(record.size_bytes());
+            // A record that is cut off starts the next read, unless it is larger than a read. One
+            // that ends beyond the file is still being written.
+            if record.payload.is_none() && offset > start || end > part.size_bytes {
+                break;
+            }
+            if rows.len() == rows_max {
+                return Ok(ItemResults { rows, is_partial: true });
+            }
+            if record.is_error || !only_failed {
+                rows.push(ItemResult::new(
+                    Some(record.position),
+                    /* item */ "",
+                    record.outcome(),
+                ));
+            }
+            offset = end;
+        }
+        if offset == start || offset == part.size_bytes {
+            return Ok(ItemResults { rows, is_partial: false });
+        }
+    }
+    Ok(ItemResults { rows, is_partial: true })
 }
 
 /// The first selected results of a batch scoring job. `location` is that of [`BATCH_RESULTS_PATH`].
@@ -65,43 +93,40 @@ pub(crate) async fn read_batch(
     client: &Client,
     location: &v1::FilePlace,
     function: Option<FunctionJob>,
-    BatchSelection { only_failed, rows_max }: BatchSelection,
+    Selection { only_failed, rows_max }: Selection,
 ) -> Result<ItemResults> {
     let place = Some(location.clone());
-    let len = if only_failed { SEARCHED_BYTES_MAX } else { LINE_BYTES_MAX as u64 };
+    // A length of 0 reads the whole file.
+    let len = if only_failed { 0 } else { LINE_BYTES_MAX as u64 };
     let mut file = client.read_file(v1::ReadFileRequest { place, len, ..Default::default() });
     let mut results = ItemResults::default();
     let (mut line, mut position) = (Vec::new(), 0);
     while let Some(chunk) = file.next().await? {
-        results.is_partial = chunk.size_bytes > len;
-        for piece in chunk.data.split_inclusive(|byte| *byte == b'\n') {
-            line.extend_from_slice(piece);
-            if results.rows.len() == rows_max || line.len() > LINE_BYTES_MAX {
+        results.is_partial = !only_failed && chunk.size_bytes > len;
+        let mut rest = &chunk.data[..];
+        while !rest.is_empty() {
+            if results.rows.len() == rows_max {
                 return Ok(ItemResults { is_partial: true, ..results });
             }
+            rest.read_until(b'\n', &mut line).expect("reading from memory cannot fail");
             if line.ends_with(b"\n") {
-                let row =
-                    parse_line(&String::from_utf8_lossy(&line), position, function, only_failed);
-                results.rows.extend(row);
+                if !only_failed || line.starts_with(FAILED_LINE_PREFIX) {
+                    results.rows.push(parse_line(
+                        &String::from_utf8_lossy(&line),
+                        position,
+                        function,
+                    ));
+                }
                 position += 1;
                 line.clear();
             }
+            line.truncate(LINE_BYTES_MAX);
         }
     }
     Ok(results)
 }
 
-/// `None` for a line that is not selected.
-fn parse_line(
-    line: &str,
-    position: u64,
-    function: Option<FunctionJob>,
-    only_failed: bool,
-) -> Option<ItemResult> {
-    // This check is much faster than parsing.
-    if only_failed && !line.contains("\"error\"") {
-        return None;
-    }
+fn parse_line(line: &str, position: u64, function: Option<FunctionJob>) -> ItemResult {
     let fields = preview::json::parse_fields(line).unwrap_or_default();
     let field = |name| fields.iter().find(|(key, _)| key == name).map(|(_, json)| *json);
     let item = field("item").unwrap_or_default();
@@ -116,12 +141,11 @@ fn parse_line(
             Err(message.into())
         }
         (Some(error), _) => Err(error),
-        _ if only_failed => return None,
         (None, Some(result)) if function.is_some() => Ok(score_lines::result(result)),
         (None, Some(result)) => Ok(preview::json::unquote(result)),
         (None, None) => Err(format!("line {} has no result", position + 1)),
     };
-    Some(ItemResult::new(is_uploaded.then_some(position), &item, outcome))
+    ItemResult::new(is_uploaded.then_some(position), &item, outcome)
 }
 
 impl ItemResult {
@@ -155,7 +179,7 @@ mod tests {
     const UPLOADED: Option<FunctionJob> = Some(FunctionJob::Score { is_uploaded: true });
 
     fn texts(line: &str, function: Option<FunctionJob>) -> (String, Outcome) {
-        let row = parse_line(line, 7, function, /* only_failed */ false).unwrap();
+        let row = parse_line(line, 7, function);
         (row.item, row.outcome)
     }
 
@@ -181,8 +205,7 @@ mod tests {
 
     #[test]
     fn a_result_that_mentions_an_error_has_not_failed() {
-        let line = r#"{"item":"error","result":{"error":0.1}}"#;
-        assert_eq!(parse_line(line, 0, None, /* only_failed */ true), None);
+        assert!(texts(r#"{"item":"error","result":{"error":0.1}}"#, None).1.is_ok());
     }
 
     #[test]

@@ -15,7 +15,7 @@
 //! - `adjust`: changing the limits and the priority of a job
 //! - `job_file`: job files as YAML and as a form; `cloning`: editable copies of jobs
 //! - `wait_reasons`, `row_details`: cached details of table rows, fetched in the background
-//! - `preview`: turns the start of a file into text or a table
+//! - `file_part`: reads a part of a file; `preview`: turns the start of a file into text or a table
 //! - `python`: the jobs and the values of the Python SDK; `item_results`: the result of each item
 //!   of a map or a batch scoring job; `outcomes`: an array's progress, by outcome
 //! - `pools`: creating, editing and deleting pools; `quotas`: the GPUs that quotas still allow
@@ -38,6 +38,7 @@ mod coordinator_check;
 mod dev_providers;
 pub mod device;
 mod error;
+mod file_part;
 mod files;
 mod html;
 mod input;

@@ -40,17 +40,20 @@ pub(crate) fn describe_unfinished(details: &v1::GetJobResponse) -> Option<String
     (!parts.is_empty()).then(|| format!("the {unfinished} ({})", parts.join(", ")))
 }
 
+/// Whether the job has finished long enough ago for its last logs, metrics and outputs to arrive.
+pub(crate) fn has_all_data(details: &v1::GetJobResponse) -> bool {
+    const LATE_DATA_GRACE_MS: u64 = 10_000;
+    let ended = details.job.as_ref().and_then(|job| job.ended);
+    let now = details.now.unwrap_or_default();
+    ended.is_some_and(|ended| ended.wall_ms + LATE_DATA_GRACE_MS < now.wall_ms)
+}
+
 impl Outcomes {
     /// `None` for a batch scoring job that has not listed its items.
     pub(crate) fn of(details: &v1::GetJobResponse) -> Option<Outcomes> {
         if let Some(batch) = details.batch {
-            return (batch.items > 0).then_some(Outcomes {
-                succeeded: batch.done.saturating_sub(batch.failed).into(),
-                failed: batch.failed.into(),
-                total: batch.items.into(),
-                noun: "item",
-                ..Outcomes::default()
-            });
+            let succeeded = batch.done.saturating_sub(batch.failed);
+            return Outcomes::of_items(succeeded.into(), batch.failed.into(), batch.items.into());
         }
         let job = details.job.as_ref()?;
         let tasks = Outcomes::of_tasks(job);
@@ -61,6 +64,12 @@ impl Outcomes {
         // The task of a stopped trial is cancelled.
         let cancelled = tasks.cancelled.saturating_sub(stopped);
         Some(Outcomes { stopped, cancelled, noun: "trial", ..tasks })
+    }
+
+    /// `None` if there are no items.
+    pub(crate) fn of_items(succeeded: u64, failed: u64, total: u64) -> Option<Outcomes> {
+        let noun = "item";
+        (total > 0).then_some(Outcomes { succeeded, failed, total, noun, ..Outcomes::default() })
     }
 
     /// For an array that is neither a search nor a batch scoring job.

@@ -153,7 +153,7 @@ def test_the_tab_opens_the_best_trial_even_if_another_failed(page):
     job = finished("best", command, search=search, metrics=metrics, outputs=["m"], retry="none")
     page.goto(f"jobs/{job}/outputs")
     expect(page.locator("#task-note")).to_contain_text("Task 2 is the best trial")
-    assert "task=2" in page.get_by_role("link", name="m.tar").get_attribute("href")
+    assert "task=2" in page.get_by_role("link", name="Download m").get_attribute("href")
 
 
 WORKER = """import json, sys
@@ -168,6 +168,7 @@ for batch in map(json.loads, sys.stdin):
 def test_batch_results_and_failed_items_can_be_opened(page, tmp_path):
     (tmp_path / "items.txt").write_text("good\nbad\n")
     batch = {"items": str(tmp_path / "items.txt"), "workers": 2, "size": 1, "retries": 0}
+    batch["max_failed_items"] = 1
     job = finished("scores", ["python3", "-c", WORKER], batch=batch)
     for name, text in ("results.jsonl", "1good42badunreadable"), ("failed.jsonl", "badunreadable"):
         page.goto(f"jobs/{job}/outputs")

@@ -70,14 +70,15 @@ with contextlib.suppress(yard.JobFailedError):
     retry = rerun_with_more_memory(page, job)
     squares = python(f"print([int(row['square']) for row in yard.job({retry}).result()])")
     assert squares == str([x * x for x in range(10)])
-    assert shown(f"show {retry}")["task_count"] == 3
+    assert shown(f"show {retry}")["counts"]["succeeded"] == 5
 
 
 def test_a_score_shows_its_values_and_the_errors_of_its_items(page):
     job = submit_function("""
 def invert(xs):
     return [numpy.float32(1 / x) for x in xs]
-yard.score(invert, [4, 2, 0], workers=1, batch={"size": 1, "retries": 0}, **small)
+batch = dict(size=1, retries=0, max_failed_items=1)
+yard.score(invert, [4, 2, 0], workers=1, batch=batch, **small)
 """)
     page.goto(f"jobs/{job}")
     expect(page.locator("#results tbody tr").first).to_have_text(re.compile(r"items\[0\].*0\.25"))
@@ -97,7 +98,7 @@ def job_id(x):
     return int(os.environ["YARD_JOB_ID"])
 """
     job = submit_function(f"""{function}
-batch = dict(size=1, retries=0)
+batch = dict(size=1, retries=0, max_failed_items=1)
 yard.score(lambda xs: list(map(job_id, xs)), [1, 2, 3], workers=1, batch=batch, **small)
 """)
     retry = rerun_with_more_memory(page, job)

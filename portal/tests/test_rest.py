@@ -59,13 +59,6 @@ def test_one_task_is_not_presented_as_the_whole_array(ui):
     assert "Task 3" in page and "download?task=3" in page
 
 
-def test_a_download_through_a_symlink_names_the_fix(ui: Api) -> None:
-    job = yard("submit --outputs m -- 'cd $YARD_OUTPUT_M; mkdir d; touch d/f; ln -s d link'")
-    yard(f"wait {job}")
-    for path in "m/link", "m/link/f":
-        assert "its target" in ui(f"jobs/{job}/download?path={path}", status=400)["fix"]
-
-
 @pytest.mark.parametrize("expectation", ["", "Expect: 100-continue\r\n"])
 def test_a_huge_request_is_refused_from_its_header(ui, expectation):
     url = urlsplit(ui.url)

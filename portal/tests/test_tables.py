@@ -138,3 +138,28 @@ def test_the_leaderboard_marks_the_best_trial_and_the_failures(page):
     expect(rows.first.get_by_role("link")).to_contain_text([f"{job}[", "Log", "Outputs"])
     page.get_by_role("navigation", name="View").get_by_role("link", name="Tasks").click()
     expect(page.locator("#tasks tbody tr").first).to_contain_text("Exited(4)")
+
+
+@pytest.mark.slow
+def test_a_selection_survives_showing_more_trials(page):
+    search = {"x": list(range(11)), "metric": "loss", "goal": "min"}
+    job = submit("many-trials", REPORT_LOSS, search=search)
+    yard(f"wait {job}")
+    page.goto(f"jobs/{job}")
+    page.get_by_label(f"Select {job}[1]").check()
+    page.get_by_role("link", name="Show more trials").click()
+    expect(page.locator("#leaderboard tbody tr")).to_have_count(11)
+    expect(page.get_by_label(f"Select {job}[1]")).to_be_checked()
+
+
+def test_the_slash_key_searches_for_a_job_on_a_page_without_a_search(page):
+    page.keyboard.press("/")
+    expect(page.locator("[name=q]")).to_be_focused()
+    expect(page.locator("h1")).to_have_text("Jobs")
+
+
+def test_the_overview_links_to_the_failures_that_it_leaves_out(page):
+    for job in [submit("fails", "false", retry="none") for _ in range(4)]:
+        yard(f"wait {job}", code=1)
+    page.get_by_role("link", name="Show all failed jobs").click()
+    expect(page.locator("h1")).to_have_text("Jobs")

@@ -7,6 +7,7 @@ use crate::pages::{Rows, all_pages};
 use crate::select::{SelectedJob, resolve_one};
 use futures_util::{StreamExt, TryStreamExt, stream};
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 use yard_common::spec::JobSpec;
@@ -353,8 +354,10 @@ async fn runs_of_job<'a>(
     let spec = JobSpec::from_json(&job_response.spec).ok();
     let arguments = spec.as_ref().and_then(Arguments::of);
     if !job.is_array {
-        return Ok((vec![Run { job, task: None, parameters: BTreeMap::new() }], arguments));
+        let run = Run { job, task: None, parameters: BTreeMap::new(), search: None };
+        return Ok((vec![run], arguments));
     }
+    let search = job_response.search.clone().map(Arc::new);
     let mut runs = Vec::new();
     if spec.is_none() {
         cluster.emit_note(format!(
@@ -368,7 +371,8 @@ async fn runs_of_job<'a>(
             (range.first..range.first.saturating_add(range.len)).take(count_max - runs.len())
         {
             let parameters = view::results::parameters(&job_response, spec.as_ref(), task_index);
-            runs.push(Run { job, task: Some((task_index, same_state_tasks.state)), parameters });
+            let task = Some((task_index, same_state_tasks.state));
+            runs.push(Run { job, task, parameters, search: search.clone() });
         }
     }
     let omitted_count = (job.task_count as usize).saturating_sub(runs.len());

@@ -3,9 +3,10 @@
 use super::archive::send_tar_archive;
 use super::body::{attachment_response, send_bytes, send_file};
 use super::range::{self, Selection};
-use super::{FileQuery, find_entry, list_if_directory, read_head};
+use super::{FileQuery, find_entry, list_if_directory};
 use crate::app::AuthenticatedUser;
 use crate::error::{Result, WebError};
+use crate::file_part::read_part;
 use crate::sessions::sha256;
 use axum::http::header::{ACCEPT_RANGES, CONTENT_LENGTH, CONTENT_RANGE, ETAG};
 use axum::http::{HeaderMap, StatusCode};
@@ -15,6 +16,7 @@ use yard_client::Client;
 use yard_common::checkpoint_name::CheckpointName;
 use yard_common::spec::producer::split_output_and_path;
 use yard_proto::v1;
+use yard_sdk::Cluster;
 
 const ETAG_HASH_BYTES: usize = 16;
 
@@ -32,10 +34,23 @@ pub(crate) async fn download(
     if listing.is_none() {
         return download_file(&client, &location, &name, &headers).await;
     }
-    let response = attachment_response(&format!("{name}.tar"), |sender| {
-        send_tar_archive(client, location, name, sender)
+    let response = attachment_response(&archive_name(&location, &name), |sender| {
+        send_tar_archive(Cluster::clone(&user), location, name, sender)
     });
     Ok(([(ACCEPT_RANGES, "none")], response).into_response())
+}
+
+/// A name that differs between jobs, tasks, nodes and checkpoints, such as
+/// `job-7-task-3-n2-model.tar`. It has the attempt if the request names one.
+fn archive_name(location: &v1::FilePlace, directory_name: &str) -> String {
+    let (output_name, _) = split_output_and_path(&location.path);
+    let mut parts = vec![format!("job-{}", location.job_id)];
+    parts.extend(location.task.map(|task| format!("task-{task}")));
+    parts.extend((location.attempt > 0).then(|| format!("attempt-{}", location.attempt)));
+    let step = CheckpointName::parse(output_name).and_then(|name| name.step);
+    parts.extend(step.map(|step| format!("step-{step}")));
+    parts.extend(Some(location.node.clone()).filter(|node| !node.is_empty()));
+    format!("{}-{directory_name}.tar", parts.join("-"))
 }
 
 async fn download_file(
@@ -44,8 +59,10 @@ async fn download_file(
     name: &str,
     headers: &HeaderMap,
 ) -> Result<Response> {
-    let (head, etag) =
-        tokio::join!(read_head(client, location, /* len */ 1), fetch_etag(client, location));
+    let (head, etag) = tokio::join!(
+        read_part(client, location, /* offset */ 0, /* len */ 1),
+        fetch_etag(client, location)
+    );
     let size_bytes = head?.size_bytes;
     let changed_error = || {
         let message = format!("cannot resume the download of {name}: the file has changed");

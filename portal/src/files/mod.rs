@@ -24,7 +24,7 @@ use yard_client::Client;
 use yard_common::spec::producer::split_output_and_path;
 use yard_proto::v1;
 use yard_runtime::download::join_relative;
-use yard_sdk::files::checkpoint;
+use yard_sdk::files::{checkpoint, follow_symlinks};
 
 const PAGE_SIZE: u32 = 500;
 
@@ -44,13 +44,23 @@ pub(crate) struct FileQuery {
 }
 
 impl FileQuery {
-    /// The location of the requested path. If the query names no node, finds the node that has the
-    /// files. A query without a path requests all outputs, and fails if they may be incomplete.
+    /// The location of the requested path, after its symlinks have been followed.
     pub(crate) async fn locate(
         &self,
         user: &AuthenticatedUser,
         job_id: u64,
     ) -> Result<v1::FilePlace> {
+        let location = self.locate_output(user, job_id).await?;
+        if !location.path.contains('/') {
+            return Ok(location);
+        }
+        Ok(follow_symlinks(user, location).await?.0)
+    }
+
+    /// The location of the path as it was requested. If the query names no node, finds the node
+    /// that has the files. A query without a path requests all outputs, and fails if they may be
+    /// incomplete.
+    async fn locate_output(&self, user: &AuthenticatedUser, job_id: u64) -> Result<v1::FilePlace> {
         let FileQuery { path, mut node, task, attempt, .. } = self.clone();
         let path = path.trim_matches('/').to_string();
         // For a batch scoring job, the default task is the one that has the merged results. The
@@ -166,37 +176,8 @@ pub(crate) async fn list_if_directory(
     match client.list_files(request).await.map_err(WebError::from) {
         Ok(listing) => Ok(Some(listing)),
         Err(error) if error.status == StatusCode::NOT_FOUND => Ok(None),
-        Err(error)
-            if error.status == StatusCode::FORBIDDEN && crosses_symlink(client, location).await =>
-        {
-            Err(WebError::invalid(error.message, "request its target, or its directory"))
-        }
         Err(error) => Err(error),
     }
-}
-
-/// The first bytes of a file.
-#[derive(Default)]
-pub(crate) struct FileHead {
-    pub(crate) bytes: Vec<u8>,
-    /// The size of the whole file.
-    pub(crate) size_bytes: u64,
-}
-
-/// Reads up to `len` bytes from the start of a file. `len` must not be 0.
-pub(crate) async fn read_head(
-    client: &Client,
-    location: &v1::FilePlace,
-    len: u64,
-) -> Result<FileHead> {
-    let place = Some(location.clone());
-    let mut file = client.read_file(v1::ReadFileRequest { place, len, ..Default::default() });
-    let mut head = FileHead::default();
-    while let Some(chunk) = file.next().await? {
-        head.bytes.extend_from_slice(&chunk.data);
-        head.size_bytes = chunk.size_bytes;
-    }
-    Ok(head)
 }
 
 /// The entry of `location` in its directory; `None` if there is none, or if the directory cannot be
@@ -223,20 +204,6 @@ fn key_before(name: &str) -> String {
         key.extend([previous, char::MAX]);
     }
     key
-}
-
-/// Whether a symlink is the reason why a node refuses to open `location`.
-async fn crosses_symlink(client: &Client, location: &v1::FilePlace) -> bool {
-    let mut ancestor = location.clone();
-    // Walk up to the deepest path component that its parent directory lists. That component is the
-    // one that the node has refused to open.
-    while let Some(parent_len) = ancestor.path.rfind('/') {
-        if let Some(entry) = find_entry(client, &ancestor).await {
-            return entry.kind() == v1::FileKind::Link;
-        }
-        ancestor.path.truncate(parent_len);
-    }
-    false
 }
 
 #[cfg(test)]

@@ -83,12 +83,21 @@ impl Chart {
         }
     }
 
+    /// The last value of a series, after its best value if a search ranks it by that.
+    fn headline(&self, series: &Series) -> String {
+        let last = self.format_value(series.last_value());
+        match series.best_value {
+            Some(best) => format!("best {}, last {last}", self.format_value(Some(best))),
+            None => last,
+        }
+    }
+
     fn render_numbers(&self) -> Markup {
         html! {
             figure.card.stat.number id=(self.element_id()) {
                 figcaption { h2 { (self.title) } }
                 @if let Some(series) = self.only_series() {
-                    strong { (self.format_value(series.last_value())) }
+                    strong { (self.headline(series)) }
                 } @else {
                     (self.render_legend())
                 }
@@ -105,7 +114,7 @@ impl Chart {
                 figcaption {
                     h2 { (self.title) }
                     @if let Some(series) = self.only_series() {
-                        strong { (self.format_value(series.last_value())) }
+                        strong { (self.headline(series)) }
                     }
                     (self.render_buttons())
                 }
@@ -147,7 +156,7 @@ impl Chart {
             div.legend {
                 @for (index, series) in self.series.iter().enumerate() {
                     span.(color_class(index)) {
-                        (series.label) " " b { (self.format_value(series.last_value())) }
+                        (series.label) " " b { (self.headline(series)) }
                     }
                 }
             }

@@ -10,7 +10,7 @@ const TICKS_MAX: usize = 8;
 const LABEL_CHARS_MAX: usize = 16;
 /// The height in the plot's `viewBox` attribute.
 const VIEW_BOX_HEIGHT: f64 = 300.0;
-/// All runs but the best few are gray. Their lines are combined into at most this many SVG
+/// All runs but the first few are gray. Their lines are combined into at most this many SVG
 /// elements.
 const GRAY_ELEMENTS_MAX: usize = 50;
 /// A plot with more runs than this gets the CSS class `dense`.
@@ -90,7 +90,7 @@ fn truncate_label(text: &str) -> String {
         .map_or(text.into(), |(byte_offset, _)| format!("{}…", &text[..byte_offset]))
 }
 
-/// Draws the plot. The runs must be sorted best first. The best runs get the same colors as in the
+/// Draws the plot. The first runs get the same colors as in the
 /// chart of their curves, and the others are gray.
 pub(crate) fn render(axes: &[Axis]) -> Markup {
     let last_axis_index = axes.len() - 1;

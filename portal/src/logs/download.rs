@@ -44,8 +44,14 @@ pub(crate) async fn download(
     });
     // Read the first item, which has only metadata, before responding: an error at this point can
     // still set the HTTP status.
-    logs.next().await?;
-    Ok(attachment_response(&format!("job-{job_id}-rank-{rank}.log"), |sender| async move {
+    let attempt = match logs.next().await? {
+        Some(LogItem::Head(head)) => head.attempt,
+        _ => attempt,
+    };
+    let task = task.map(|task| format!("-task-{task}")).unwrap_or_default();
+    let stream = if stream.is_empty() { stream } else { format!("-{stream}") };
+    let name = format!("job-{job_id}{task}-attempt-{attempt}-rank-{rank}{stream}.log");
+    Ok(attachment_response(&name, |sender| async move {
         while let Some(item) = logs.next().await.map_err(std::io::Error::other)? {
             match item {
                 LogItem::Chunk(chunk) => send_bytes(&sender, chunk.data).await?,

@@ -1,4 +1,4 @@
-//! Finds the lines of a log that contain a text, ignoring escape sequences and ASCII case.
+//! Finds the lines of a log that contain a text, ignoring escape sequences and case.
 //!
 //! A *segment* is a line, or one state of a progress bar. The search examines each segment
 //! separately. That is many times faster than emulating a terminal, and also finds text that was
@@ -7,7 +7,7 @@
 use super::{Position, SEGMENT_BYTES_MAX, Source, gap_message, is_line_break, segment_len};
 use crate::error::{Result, WebError};
 use aho_corasick::AhoCorasick;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
 use yard_client::LogItem;
 use yard_present::text;
@@ -18,6 +18,7 @@ pub(crate) const SEARCH_TEXT_BYTES_MAX: usize = 256;
 /// An overlong line is searched in parts. They overlap by this much, so that a match at the
 /// boundary of two parts is found.
 const OVERLAP_BYTES: usize = 1 << 10;
+const SPELLINGS_MAX: usize = 64;
 const ESCAPE: u8 = 0x1b;
 
 /// A segment that contains the text.
@@ -50,9 +51,37 @@ struct Buffer {
 }
 
 pub(crate) fn matcher(search_text: &str) -> Result<AhoCorasick> {
-    let build = || AhoCorasick::builder().ascii_case_insensitive(true).build([search_text]).ok();
+    let build =
+        || AhoCorasick::builder().ascii_case_insensitive(true).build(spellings(search_text)).ok();
     let matcher = (search_text.len() <= SEARCH_TEXT_BYTES_MAX).then(build).flatten();
     matcher.ok_or_else(|| WebError::invalid("the search text is too long", "use at most 256 bytes"))
+}
+
+/// The spellings of a text that differ in the case of letters outside ASCII, which the matcher does
+/// not ignore. Those are all of them for a few such letters. Otherwise they are the text itself,
+/// and the text in lower case, in upper case, and with capitalized words.
+fn spellings(text: &str) -> BTreeSet<String> {
+    let mut all = BTreeSet::from([String::new()]);
+    for letter in text.chars() {
+        let mut cases = BTreeSet::from([letter.to_string()]);
+        if !letter.is_ascii() {
+            cases.extend([letter.to_lowercase().to_string(), letter.to_uppercase().to_string()]);
+        }
+        all = all
+            .iter()
+            .flat_map(|start| cases.iter().map(move |it| format!("{start}{it}")))
+            .collect();
+        if all.len() > SPELLINGS_MAX {
+            let lower = text.to_lowercase();
+            let capitalize = |word: &str| {
+                let (first, rest) = word.split_at(word.chars().next().map_or(0, char::len_utf8));
+                first.to_uppercase() + rest
+            };
+            let words = lower.split_inclusive(' ').map(capitalize).collect();
+            return [text.into(), text.to_uppercase(), capitalize(&lower), words, lower].into();
+        }
+    }
+    all
 }
 
 impl Match {

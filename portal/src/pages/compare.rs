@@ -3,9 +3,9 @@
 //! Each query parameter `run` holds one or more job selectors as in the CLI, such as `812` or
 //! `812[3-5]`. The parameter also has the older names `a` and `b`.
 
-use super::compare_table;
 use super::metric_browser::MetricBrowser;
 use super::metric_curves::{self, LatestValues, PlottedRun};
+use super::{compare_table, job_focus};
 use crate::app::AuthenticatedUser;
 use crate::error::Result;
 use crate::html::{self, COLOR_COUNT, card, layout::Page};
@@ -15,7 +15,7 @@ use futures_util::future::try_join_all;
 use maud::{Markup, html};
 use yard_common::id::TaskRange;
 use yard_present::output::Tone;
-use yard_present::view::diff::ComparisonSide;
+use yard_present::view::{self, diff::ComparisonSide};
 use yard_proto::v1;
 use yard_sdk::inspect;
 use yard_sdk::select::{self, SelectedJob};
@@ -62,7 +62,7 @@ async fn render_comparison(viewer: &AuthenticatedUser, selector_list: &str) -> R
     let objective = search.map_or("", |search| &search.metric);
     let browser = MetricBrowser::new(&viewer.relative_url, &values_by_run, objective);
     let metrics = browser.render(viewer, &runs).await?;
-    let table = compare_table::render(&sides, &browser.matching_names, &values_by_run);
+    let table = compare_table::render(&sides, &runs, &browser.matching_names, &values_by_run);
     Ok(html! { (metrics) (card("Differences", table)) })
 }
 
@@ -71,7 +71,7 @@ async fn resolve_runs(viewer: &AuthenticatedUser, selector_list: &str) -> Result
     let selectors = select::split_selectors(selector_list);
     let mut requests = Vec::new();
     for selector in selectors.iter().take(RUNS_MAX) {
-        requests.push(select::resolve_one(viewer, selector));
+        requests.push(resolve_selector(viewer, selector));
     }
     // One run above the limit is enough to show that there are too many.
     let mut runs = distinct_runs(&try_join_all(requests).await?, RUNS_MAX + 1);
@@ -80,6 +80,31 @@ async fn resolve_runs(viewer: &AuthenticatedUser, selector_list: &str) -> Result
     }
     runs.truncate(RUNS_MAX);
     Ok(runs)
+}
+
+/// Resolves a selector, which may start with `#` as in the labels of runs. A whole search stands
+/// for its best trial, and any other whole array for its first task.
+async fn resolve_selector(viewer: &AuthenticatedUser, selector: &str) -> Result<SelectedJob> {
+    let selected = select::resolve_one(viewer, selector.trim_start_matches('#')).await?;
+    let job_id = selected.job;
+    if !selected.tasks.is_empty() {
+        return Ok(selected);
+    }
+    let details = viewer.client.job(v1::GetJobRequest { job_id }).await?;
+    if !details.job.is_some_and(|job| job.is_array) {
+        return Ok(selected);
+    }
+    let (role, job, task) = match details.search.as_ref().and_then(view::search::best_trial) {
+        Some(best) => ("best trial", best.job_id, best.task),
+        None => match job_focus::first_task(viewer, job_id).await {
+            Some(task) => ("first task", job_id, task),
+            None => return Ok(selected),
+        },
+    };
+    let run = SelectedJob { job, tasks: vec![TaskRange::one(task)] };
+    let fix = format!("to compare another task, write `{job_id}[N]`");
+    viewer.add_warnings([format!("job {job_id} is compared by its {role}, {run}; {fix}")]);
+    Ok(run)
 }
 
 /// Splits each range of tasks into single tasks, and omits repeated runs.
@@ -113,7 +138,7 @@ async fn read_run(viewer: &AuthenticatedUser, selected_run: &SelectedJob) -> Res
     let side = inspect::read_comparison_side_without_metrics(viewer, selected_run).await?;
     let job = side.details.job.clone().unwrap_or_default();
     let label = format!("{} #{selected_run}", job.name);
-    let run = PlottedRun { job_id, task: task.unwrap_or(0), label: label.clone() };
+    let run = PlottedRun::new(&side.details, task.unwrap_or(0), label.clone());
     let (values, packages) = tokio::join!(
         metric_curves::read_latest_values(viewer, &run),
         read_packages(viewer, job_id)
@@ -123,8 +148,7 @@ async fn read_run(viewer: &AuthenticatedUser, selected_run: &SelectedJob) -> Res
         LatestValues::new()
     });
     if job.is_array && task.is_none() {
-        let fix = format!("to compare another task, write `{job_id}[N]`");
-        viewer.add_warnings([format!("the metrics of array {job_id} are those of task 0; {fix}")]);
+        viewer.add_warnings([format!("the metrics of array {job_id} are those of task 0")]);
     }
     Ok(ComparedRun { side: ComparisonSide { label, packages, ..side }, run, values })
 }

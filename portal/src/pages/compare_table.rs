@@ -2,7 +2,7 @@
 //! or one task of an array.
 
 use super::job_frame::job_url;
-use super::metric_curves::LatestValues;
+use super::metric_curves::{LatestValues, PlottedRun};
 use crate::html::{self, color_class};
 use maud::{Markup, html};
 use std::collections::BTreeSet;
@@ -14,19 +14,26 @@ const METRIC_ROWS_MAX: usize = 50;
 /// The maximum number of significant digits that are shown to distinguish close numbers.
 const DIGITS_MAX: usize = 8;
 
-/// Renders a column for each run. `runs` and `values_by_run` both have one entry per run.
-/// `metric_names` are the metrics to compare, in order.
+/// Renders a column for each run. `runs`, `plotted_runs` and `values_by_run` have one entry per
+/// run. `metric_names` are the metrics to compare, in order.
 pub(super) fn render(
     runs: &[ComparisonSide],
+    plotted_runs: &[PlottedRun],
     metric_names: &[&str],
     values_by_run: &[LatestValues],
 ) -> Markup {
+    let rows_of_metric = |name: &&str| {
+        let best_values = Vec::from_iter(plotted_runs.iter().map(|run| run.best_value(name)));
+        let last_values =
+            Vec::from_iter(values_by_run.iter().map(|values| values.get(*name).copied()));
+        if best_values.iter().all(Option::is_none) {
+            return vec![(name.to_string(), last_values)];
+        }
+        vec![(format!("{name} (best)"), best_values), (format!("{name} (last)"), last_values)]
+    };
     let metric_rows: Vec<_> = metric_names
         .iter()
-        .map(|name| {
-            let numbers = values_by_run.iter().map(|values| values.get(*name).copied());
-            (name, Vec::from_iter(numbers))
-        })
+        .flat_map(rows_of_metric)
         .filter(|(_, numbers)| {
             numbers.iter().any(|number| number.map(f64::to_bits) != numbers[0].map(f64::to_bits))
         })

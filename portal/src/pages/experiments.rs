@@ -77,7 +77,7 @@ pub(super) async fn detail_page(
     if !job_page.next_key.is_empty() {
         viewer.add_warnings(["older jobs may be missing; `yard experiment show` ranks all".into()]);
     }
-    let body = runs::render_jobs(&viewer, &job_page.jobs, &query).await?;
+    let body = runs::render_jobs(&viewer, &job_page, &query).await?;
     let subtitle = html! { span.muted { "Experiment" } };
     let actions =
         html! { a.button href=(jobs_url(&name, &query.workspace, ALL_STATES)) { "Jobs" } };

@@ -75,13 +75,17 @@ impl JobFrame {
         if let Some(focus) = result_focus(&self.details) {
             return focus;
         }
-        let page = Some(v1::Page { size: 1, ..Default::default() });
-        let request = v1::ListTasksRequest { job_id: self.job.id, page, ..Default::default() };
-        // Ignore any error here, since the page's own request reports a job that cannot be read.
-        let ranges = viewer.client.tasks(request).await.unwrap_or_default().runs;
-        let task = ranges.first().and_then(|range| range.tasks).map(|tasks| tasks.first);
-        Focus { task, ..Focus::default() }
+        Focus { task: first_task(viewer, self.job.id).await, ..Focus::default() }
     }
+}
+
+/// The lowest index of an array's tasks.
+pub(super) async fn first_task(viewer: &AuthenticatedUser, job_id: u64) -> Option<u32> {
+    let page = Some(v1::Page { size: 1, ..Default::default() });
+    let request = v1::ListTasksRequest { job_id, page, ..Default::default() };
+    // Ignore any error here, since the page's own request reports a job that cannot be read.
+    let ranges = viewer.client.tasks(request).await.unwrap_or_default().runs;
+    ranges.first().and_then(|range| range.tasks).map(|tasks| tasks.first)
 }
 
 /// The rank whose log has the output of `culprit`. That is not always `culprit.rank`, which is the

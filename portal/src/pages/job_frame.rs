@@ -5,7 +5,9 @@ use crate::app::AuthenticatedUser;
 use crate::error::{Result, WebError};
 use crate::html::badge;
 use crate::html::layout::{Page, RefreshInterval};
+use crate::outcomes;
 use crate::python::FunctionJob;
+use crate::python::map_failures::{self, MapFailures};
 use axum::http::StatusCode;
 use maud::{Markup, html};
 use yard_present::{text, view};
@@ -14,10 +16,9 @@ use yard_proto::v1::{self, TaskState};
 /// Each tab as the suffix of its URL, and its label.
 const TABS: [(&str, &str); 4] =
     [("", "Summary"), ("/logs", "Logs"), ("/outputs", "Outputs"), ("/spec", "Spec")];
-/// The last logs, metrics and outputs can arrive this long after a job has finished.
-const LATE_DATA_GRACE_MS: u64 = 10_000;
 
 /// The job that a page shows, from which the shared title, actions and tabs are rendered.
+#[derive(Default)]
 pub(super) struct JobFrame {
     pub(super) job: v1::Job,
     /// The coordinator's whole response, from which `job` is copied.
@@ -28,6 +29,7 @@ pub(super) struct JobFrame {
     /// The status of the task that the URL selects; `None` if it selects none, or if the job is
     /// archived.
     pub(super) task_status: Option<v1::TaskRun>,
+    pub(super) map_failures: MapFailures,
 }
 
 /// The relative URL of a tab of a job or a task.
@@ -51,10 +53,14 @@ impl JobFrame {
         let details = details?;
         let job = details.job.clone().unwrap_or_default();
         if !job.is_array {
-            return Ok(JobFrame { job, details, task: None, task_status: None });
+            return Ok(JobFrame { job, details, ..JobFrame::default() });
         }
         let task_status = if job.archived { None } else { task_status? };
-        Ok(JobFrame { job, details, task, task_status })
+        let map_failures = map_failures::load(viewer, &details).await.unwrap_or_else(|error| {
+            viewer.add_warnings([format!("cannot count the failed items: {}", error.message)]);
+            MapFailures::default()
+        });
+        Ok(JobFrame { job, details, task, task_status, map_failures })
     }
 
     /// The coordinator's time when the job was read.
@@ -146,8 +152,7 @@ impl JobFrame {
             }
             (content)
         };
-        let has_all_data =
-            job.ended.is_some_and(|ended| ended.wall_ms + LATE_DATA_GRACE_MS < self.now().wall_ms);
+        let has_all_data = outcomes::has_all_data(&self.details);
         let refresh = if has_all_data { RefreshInterval::Slow } else { RefreshInterval::Fast };
         Page {
             title: job.name.clone(),

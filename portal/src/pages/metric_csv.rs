@@ -17,10 +17,12 @@ use crate::input::{encode_segment, query_values, with_query};
 use axum::http::StatusCode;
 use axum::http::header::{CONTENT_DISPOSITION, CONTENT_TYPE};
 use axum::response::{IntoResponse, Response};
+use yard_common::id::TaskRange;
 use yard_present::output::Format;
 use yard_present::view::metrics::point_listing;
 use yard_proto::v1;
-use yard_sdk::select;
+use yard_sdk::metrics::MetricReader;
+use yard_sdk::select::{self, SelectedJob};
 
 /// The limit on the number of runs times the number of ranks in one file. A chart has at most this
 /// many curves.
@@ -50,18 +52,16 @@ pub(super) async fn download(viewer: AuthenticatedUser) -> Result<Response> {
     let mut all_series = Vec::new();
     for selector in &selectors {
         let run = select::resolve_one(&viewer, selector).await?;
-        let tasks = Some(v1::TaskRange { first: run.only_task()?.unwrap_or(0), len: 1 });
+        let run = SelectedJob { tasks: vec![TaskRange::one(run.only_task()?.unwrap_or(0))], ..run };
         for &rank in &ranks {
             let names = Vec::from_iter(name.clone());
-            let request = v1::ReadMetricsRequest {
-                job_id: run.job,
-                tasks,
-                names,
-                rank,
-                ..Default::default()
-            };
-            let response = viewer.client.metrics(request).await?;
-            all_series.extend(response.series.into_iter().map(|series| (run.job, series)));
+            let filter = v1::ReadMetricsRequest { names, rank, ..Default::default() };
+            match read_all_attempts(&viewer, &run, filter).await {
+                Ok(series) => all_series.extend(series.into_iter().map(|it| (run.job, it))),
+                // The chart of a search also has the trials of deleted jobs, which have no points.
+                Err(error) if error.status == StatusCode::NOT_FOUND => {}
+                Err(error) => return Err(error),
+            }
         }
     }
     // Compare the name again, because the coordinator treats one that ends with `*` as a prefix.
@@ -80,6 +80,24 @@ pub(super) async fn download(viewer: AuthenticatedUser) -> Result<Response> {
     let csv = tokio::task::spawn_blocking(move || render_csv(&all_series)).await;
     let headers = [(CONTENT_TYPE, "text/csv; charset=utf-8"), (CONTENT_DISPOSITION, &disposition)];
     Ok((headers, csv.expect("rendering does not panic")).into_response())
+}
+
+/// Reads each attempt separately, as `yard metrics --attempt` does. A request for all attempts
+/// omits the steps that a later attempt has repeated.
+async fn read_all_attempts(
+    viewer: &AuthenticatedUser,
+    run: &SelectedJob,
+    filter: v1::ReadMetricsRequest,
+) -> Result<Vec<v1::MetricSeries>> {
+    let job = viewer.client.job(v1::GetJobRequest { job_id: run.job }).await?.job;
+    let mut all_series = Vec::new();
+    for attempt in 1..=job.unwrap_or_default().attempt {
+        let filter = v1::ReadMetricsRequest { attempt, ..filter.clone() };
+        // A page never splits the series of one task.
+        let page = MetricReader::new(viewer, run.clone(), filter).next_page().await?;
+        all_series.extend(page.unwrap_or_default());
+    }
+    Ok(all_series)
 }
 
 /// Without any rank, returns a single `None`, which selects the lowest rank of each metric.

@@ -6,9 +6,10 @@ use crate::app::AuthenticatedUser;
 use crate::error::Result;
 use crate::html::chart::{Chart, Series};
 use crate::queries;
+use axum::http::StatusCode;
 use futures_util::future::try_join_all;
 use std::collections::BTreeMap;
-use yard_present::text;
+use yard_present::view;
 use yard_proto::v1;
 
 /// The number of points to which the curve of a single run is downsampled.
@@ -23,6 +24,42 @@ pub(super) struct PlottedRun {
     pub(super) task: u32,
     /// If empty, each curve is labeled with the name of its metric.
     pub(super) label: String,
+    pub(super) result: Option<TrialResult>,
+}
+
+/// The value by which a search ranks a trial.
+#[derive(Clone)]
+pub(super) struct TrialResult {
+    pub(super) metric: String,
+    pub(super) value: f64,
+    pub(super) step: u64,
+    /// Whether it is the trial's best value, rather than its last.
+    pub(super) is_best_value: bool,
+}
+
+impl TrialResult {
+    pub(super) fn of(search: &v1::SearchStatus, trial: &v1::Trial) -> Option<TrialResult> {
+        let (metric, is_best_value) = (search.metric.clone(), search.ranks_by_best);
+        Some(TrialResult { metric, value: trial.value?, step: trial.step, is_best_value })
+    }
+}
+
+impl PlottedRun {
+    /// A task of the job in `details`.
+    pub(super) fn new(details: &v1::GetJobResponse, task: u32, label: String) -> PlottedRun {
+        let trial = view::search::trial_of_task(details, task);
+        let result = details.search.as_ref().zip(trial).and_then(|(search, trial)| {
+            // The result of a running trial may be older than its curve.
+            TrialResult::of(search, trial).filter(|_| trial.state() != v1::TrialState::Running)
+        });
+        PlottedRun { job_id: details.job.as_ref().map_or(0, |job| job.id), task, label, result }
+    }
+
+    /// The best value of `metric`, if the run's search ranks it by that.
+    pub(super) fn best_value(&self, metric: &str) -> Option<f64> {
+        let result = self.result.as_ref()?;
+        (result.is_best_value && result.metric == metric).then_some(result.value)
+    }
 }
 
 /// The latest value of each metric of a run, by name.
@@ -57,21 +94,27 @@ pub(super) async fn read_charts(
     let points_max = if runs.len() == 1 { SINGLE_RUN_POINTS_MAX } else { OVERLAID_POINTS_MAX };
     let mut requests = Vec::new();
     for run in runs {
-        requests.push(queries::metric_series(viewer, run.job_id, run.task, names, points_max));
+        requests.push(read_series(viewer, run, names, points_max));
     }
     let series_by_run = try_join_all(requests).await?;
     Ok(names.iter().map(|name| chart_of_metric(name, runs, &series_by_run)).collect())
 }
 
-/// The chart of the metric by which a leaderboard ranks its runs.
-pub(super) async fn read_chart_of_best_runs(
+/// The series of a run. A search lists the trials of the jobs that it extends even after those jobs
+/// are deleted, so a missing job has no series, and causes only a warning.
+async fn read_series(
     viewer: &AuthenticatedUser,
-    best_runs: &[PlottedRun],
-    metric: &str,
-) -> Result<Chart> {
-    let chart = read_charts(viewer, best_runs, &[metric]).await?.pop().unwrap_or_default();
-    let title = format!("{metric} of the best {}", text::count(best_runs.len() as u64, "run"));
-    Ok(Chart { title, ..chart })
+    run: &PlottedRun,
+    names: &[&str],
+    points_max: u32,
+) -> Result<Vec<v1::MetricSeries>> {
+    match queries::metric_series(viewer, run.job_id, run.task, names, points_max).await {
+        Err(error) if error.status == StatusCode::NOT_FOUND => {
+            viewer.add_warnings([format!("some curves are missing: {}", error.message)]);
+            Ok(Vec::new())
+        }
+        result => result,
+    }
 }
 
 /// The chart of the metric `name`. A run without that metric gets an empty curve, so that each run
@@ -84,7 +127,7 @@ fn chart_of_metric(
     let curves = runs.iter().zip(series_by_run).map(|(run, run_series)| {
         let attempts = run_series.iter().filter(|series| series.name == name);
         let label = if run.label.is_empty() { name } else { &run.label };
-        Series::from_attempts(label.into(), attempts)
+        Series::from_attempts(label.into(), attempts).with_best_value(run.best_value(name))
     });
     Chart {
         title: name.into(),

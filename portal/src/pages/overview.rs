@@ -17,7 +17,7 @@ const JOBS_SHOWN_MAX: usize = 6;
 /// The limit on the running jobs that are fetched, and likewise on the queued ones. A count that
 /// reaches it is shown with a `+`.
 const JOBS_COUNTED_MAX: u32 = 200;
-const FAILURES_SHOWN_MAX: u32 = 3;
+const FAILURES_SHOWN_MAX: usize = 3;
 const PROBLEMS_SHOWN_MAX: usize = 8;
 const NODES_SHOWN_MAX: u32 = 48;
 
@@ -34,7 +34,7 @@ pub(super) async fn page(viewer: AuthenticatedUser) -> Result<Response> {
         // Leave out archived jobs.
         history: false,
         ended_within_ms: Some(DAY_MS),
-        ..queries::jobs_in_states_request("failed", FAILURES_SHOWN_MAX)?
+        ..queries::jobs_in_states_request("failed", FAILURES_SHOWN_MAX as u32 + 1)?
     };
     let (nodes, pools, running_jobs, queued_jobs, failed_jobs, status) = tokio::try_join!(
         queries::nodes(&viewer),
@@ -54,7 +54,8 @@ pub(super) async fn page(viewer: AuthenticatedUser) -> Result<Response> {
     let node_tiles = render_node_tiles(&shown_nodes, nodes.len(), &running_jobs.jobs);
     let mut problems = cluster_problems(&status, &nodes, &pools);
     let stalled_jobs = running_jobs.jobs.iter().filter(|job| view::job::is_stalled(job));
-    problems.extend(stalled_jobs.chain(&failed_jobs.jobs).map(|job| {
+    let shown_failures = failed_jobs.jobs.iter().take(FAILURES_SHOWN_MAX);
+    problems.extend(stalled_jobs.chain(shown_failures).map(|job| {
         let stall_label = if job.hang.is_some() { "Hung" } else { "Stalled" };
         let state = if job.ended.is_some() { "Failed" } else { stall_label };
         let detail =
@@ -66,6 +67,9 @@ pub(super) async fn page(viewer: AuthenticatedUser) -> Result<Response> {
         ul.problems { @for item in problems.iter().take(PROBLEMS_SHOWN_MAX) { (item) } }
         @if problems.len() > PROBLEMS_SHOWN_MAX {
             p.muted { (problems.len() - PROBLEMS_SHOWN_MAX) " more are on the other pages." }
+        }
+        @if failed_jobs.jobs.len() > FAILURES_SHOWN_MAX {
+            (link("jobs?state=failed", "Show all failed jobs"))
         }
     };
     let (running_list, queued_list) = tokio::join!(

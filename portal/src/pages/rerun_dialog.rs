@@ -48,7 +48,7 @@ mod tests {
     #[test]
     fn the_dialog_names_the_owner_of_the_new_job() {
         let job = v1::Job { owner: "ann".into(), ..Default::default() };
-        let frame = JobFrame { job, details: Default::default(), task: None, task_status: None };
+        let frame = JobFrame { job, ..Default::default() };
         assert!(render(&frame, "ann").0.contains("belongs to you, ann."));
         assert!(render(&frame, "root").0.contains("belongs to you, root, not to ann,"));
     }

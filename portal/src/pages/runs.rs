@@ -19,11 +19,13 @@ use crate::html::chart::Chart;
 use crate::html::parallel_coordinates::{self, Axis};
 use crate::html::{self, COLOR_COUNT, card, selection};
 use crate::input::with_query;
+use crate::python::map_failures;
 use crate::queries;
 use maud::{Markup, html};
 use ranking::{Ranking, Run};
 use serde::Deserialize;
 use std::collections::BTreeSet;
+use yard_present::text;
 use yard_proto::v1;
 
 const PARAMETER_AXES_MAX: usize = 8;
@@ -42,8 +44,8 @@ pub(super) struct RunQuery {
     view: View,
     /// The metric to rank by.
     metric: String,
-    /// `min` or `max`: which value of the metric is best. If empty, it is chosen automatically.
-    goal: String,
+    /// Which value of the metric is best; by default, the goal of the search, if any.
+    goal: Option<Goal>,
     /// Shows only the runs in this state; all runs if empty.
     state: String,
     /// The key that selects a page of the table; empty for the first page.
@@ -57,6 +59,13 @@ enum View {
     #[default]
     Leaderboard,
     Tasks,
+}
+
+#[derive(Clone, Copy, PartialEq, Deserialize)]
+#[serde(rename_all = "lowercase")]
+enum Goal {
+    Min,
+    Max,
 }
 
 struct RenderedRanking {
@@ -98,10 +107,10 @@ pub(super) async fn render_array(
 /// Renders the runs of the jobs of an experiment.
 pub(super) async fn render_jobs(
     viewer: &AuthenticatedUser,
-    jobs: &[v1::Job],
+    page: &queries::JobPage,
     query: &RunQuery,
 ) -> Result<Markup> {
-    let ranking = Ranking::of_jobs(viewer, jobs, query).await?;
+    let ranking = Ranking::of_jobs(viewer, &page.jobs, page.next_key.is_empty(), query).await?;
     let no_view_switch = Markup::default();
     let content = render_ranking(viewer, &ranking, query, /* array */ None, no_view_switch).await?;
     Ok(html! { (content.charts) (content.table) (selection::toolbar(Markup::default())) })
@@ -123,7 +132,10 @@ async fn can_rank_by_metrics(viewer: &AuthenticatedUser, frame: &JobFrame) -> bo
     let page = Some(v1::Page { size: PROBED_TASKS_MAX, ..Default::default() });
     let request = v1::LatestMetricsRequest { job_ids: vec![frame.job.id], page, training: false };
     match viewer.client.latest_metrics(request).await {
-        Ok(response) => response.tasks.iter().any(|task| !task.values.is_empty()),
+        Ok(response) => {
+            let mut metrics = response.tasks.iter().flat_map(|task| &task.values);
+            metrics.any(|metric| metric.name != map_failures::METRIC)
+        }
         Err(error) => {
             let cause = yard_sdk::Error::from(error).message;
             viewer.add_warnings([format!("cannot show metrics: {cause}")]);
@@ -161,7 +173,7 @@ async fn render_ranking(
         .collect();
     let scored_runs: Vec<&Run> =
         runs.iter().copied().filter(|run| run.finite_value(metric).is_some()).collect();
-    let chart = best_runs_chart(viewer, &scored_runs, metric).await?;
+    let chart = first_runs_chart(viewer, &scored_runs, ranking).await?;
     let is_search = array.is_some_and(|frame| frame.details.search.is_some());
     let is_short = is_search && query.after.is_empty() && runs.len() > FIRST_TRIALS_MAX;
     let page_size = if is_short { FIRST_TRIALS_MAX } else { queries::DEFAULT_PAGE_SIZE as usize };
@@ -181,7 +193,7 @@ async fn render_ranking(
         section #leaderboard .card {
             div.row {
                 h2.grow {
-                    @if ranking.metric_names.is_empty() { "Runs" } @else { "Leaderboard" }
+                    @if ranking.maximizes.is_none() { "Runs" } @else { "Leaderboard" }
                     " (" (runs.len()) ")"
                 }
                 (view_switch)
@@ -197,18 +209,22 @@ async fn render_ranking(
     Ok(RenderedRanking { charts, table })
 }
 
-async fn best_runs_chart(
+async fn first_runs_chart(
     viewer: &AuthenticatedUser,
     scored_runs: &[&Run],
-    metric: &str,
+    ranking: &Ranking,
 ) -> Result<Chart> {
     let to_plotted_run = |run: &&Run| PlottedRun {
         job_id: run.job_id,
         task: run.task.unwrap_or(0),
         label: run.label.clone(),
+        result: run.result.clone(),
     };
-    let best_runs: Vec<_> = scored_runs.iter().take(COLOR_COUNT).map(to_plotted_run).collect();
-    metric_curves::read_chart_of_best_runs(viewer, &best_runs, metric).await
+    let runs: Vec<_> = scored_runs.iter().take(COLOR_COUNT).map(to_plotted_run).collect();
+    let metric = &ranking.metric;
+    let chart = metric_curves::read_charts(viewer, &runs, &[metric]).await?.pop();
+    let title = format!("{metric} of the first {}", text::count(runs.len() as u64, "run"));
+    Ok(Chart { title, ..chart.unwrap_or_default() })
 }
 
 fn parallel_coordinates_card(scored_runs: &[&Run], metric: &str) -> Markup {

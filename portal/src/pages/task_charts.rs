@@ -38,8 +38,7 @@ pub(super) struct TaskCharts {
 /// Renders the charts of the frame's task, according to the query of the page's URL. An error
 /// becomes a warning on the page.
 pub(super) async fn render(viewer: &AuthenticatedUser, frame: &JobFrame) -> TaskCharts {
-    let run =
-        PlottedRun { job_id: frame.job.id, task: frame.task.unwrap_or(0), label: String::new() };
+    let run = PlottedRun::new(&frame.details, frame.task.unwrap_or(0), String::new());
     let objective = frame.details.search.as_ref().map_or("", |search| &search.metric);
     let (metrics, resources) =
         tokio::join!(render_metrics(viewer, &run, objective), render_resources(viewer, &run));

@@ -43,7 +43,7 @@ pub(super) fn indent(source: &str, is_truncated: bool) -> Result<Vec<String>, St
             lines.push("  ".repeat(depth.min(INDENT_LEVELS_MAX)));
         }
         let line = lines.last_mut().expect("there is a first line");
-        line.push_str(if token == ":" { ": " } else { token });
+        line.push_str(&if token == ":" { ": ".into() } else { unescape(token) });
         previous = token;
     }
     Ok(lines)
@@ -76,7 +76,10 @@ pub(super) fn parse_lines(source: &str, is_truncated: bool) -> Result<Table, Str
             let known_column = keys.iter().position(|known_key| *known_key == key);
             let Some(column) = known_column.or_else(|| table.add_column(&key)) else { continue };
             keys.extend(known_column.is_none().then_some(key));
-            table.set_cell(column, &unquote(value));
+            table.set_cell(
+                column,
+                &if value.starts_with('"') { unquote(value) } else { unescape_all(value) },
+            );
         }
     }
     Ok(table)
@@ -101,6 +104,25 @@ pub(crate) fn elements(source: &str) -> impl Iterator<Item = &str> {
 pub(crate) fn unquote(value: &str) -> String {
     let to_display = |string: String| text::sanitize(&string.replace("\r\n", "\n"));
     serde_json::from_str(value).map_or_else(|_| value.into(), to_display)
+}
+
+/// Replaces escapes such as `\u00f6` in a string token. Python writes them by default.
+fn unescape(token: &str) -> String {
+    let string =
+        token.contains("\\u").then(|| serde_json::from_str::<String>(token).ok()).flatten();
+    let unescaped = string.map(|string| serde_json::Value::from(string).to_string());
+    // Characters that would be hidden or change the direction of the text stay escaped.
+    unescaped.filter(|json| text::sanitize(json) == *json).unwrap_or_else(|| token.into())
+}
+
+/// Applies [`unescape`] to each string of a value, and keeps its whitespace.
+fn unescape_all(source: &str) -> String {
+    let mut end = 0;
+    let with_whitespace = |token: Range<usize>| {
+        let whitespace = &source[std::mem::replace(&mut end, token.end)..token.start];
+        format!("{whitespace}{}", unescape(&source[token]))
+    };
+    tokens(source).map(with_whitespace).collect()
 }
 
 /// The positions of strings, punctuation and other values, without whitespace.

@@ -2,8 +2,10 @@
 //!
 //! - `pickle`: parses a pickle without running it; `repr`: prints its value
 //! - `map_records`: the file in which a task of a map stores its results
+//! - `map_failures`: the number of a map's failed items
 //! - `score_lines`: the items and the results of `yard.score`
 
+pub(crate) mod map_failures;
 pub(crate) mod map_records;
 mod pickle;
 mod repr;
@@ -14,9 +16,11 @@ use std::ops::Range;
 
 /// The title below which a page folds the command of a function's job.
 pub(crate) const LAUNCHER_TITLE: &str = "The command with which the Python SDK starts the function";
+/// The label with the name of the job's function.
+pub(crate) const FUNCTION_LABEL: &str = "yard-function";
 /// The labels in which the SDK records the state of a call begin with one of these.
-const INTERNAL_LABEL_PREFIXES: [&str; 4] =
-    ["yard-map", "yard-score", "yard-search", "yard-executor"];
+const INTERNAL_LABEL_PREFIXES: [&str; 5] =
+    [FUNCTION_LABEL, "yard-map", "yard-score", "yard-search", "yard-executor"];
 
 /// The call of the SDK that has submitted a job.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -25,6 +29,8 @@ pub(crate) enum FunctionJob {
     Map {
         item_count: u64,
         batch: u64,
+        /// Whether an exception takes the place of an item's result, instead of failing its task.
+        returns_exceptions: bool,
     },
     /// With `is_uploaded`, the items are in the uploaded code, and the manifest has positions.
     Score {
@@ -53,6 +59,7 @@ impl FunctionJob {
             "map.zip" => Some(FunctionJob::Map {
                 item_count: label("yard-map-items")?.parse().ok()?,
                 batch: label("yard-map-batch")?.parse().ok()?,
+                returns_exceptions: label("yard-map-exceptions") == Some("return"),
             }),
             "score.zip" => {
                 Some(FunctionJob::Score { is_uploaded: label("yard-score") != Some("remote") })
@@ -82,7 +89,7 @@ impl FunctionJob {
 
     /// The positions of the items of a task of a map; `None` for other jobs.
     pub(crate) fn items_of(self, task: u32) -> Option<Range<u64>> {
-        let FunctionJob::Map { item_count, batch } = self else { return None };
+        let FunctionJob::Map { item_count, batch, .. } = self else { return None };
         let first = batch.saturating_mul(task.into()).min(item_count);
         Some(first..first.saturating_add(batch).min(item_count))
     }

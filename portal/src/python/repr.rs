@@ -1,12 +1,15 @@
-//! Prints a pickled value for people: plain data, NumPy numbers and vectors, and the fields of the
-//! user's own classes. Any other object is shown by its class, such as `<DataFrame>`.
+//! Prints a pickled value for people: plain data, dates, paths, enums, NumPy scalars and vectors,
+//! and the fields of the user's own classes.
+//! Any other object is shown by its class, such as `<DataFrame>`.
 
 use super::pickle::{self, Id, Object, Pickle};
+use std::path::PathBuf;
 use yard_present::text;
 
 /// Printing stops once the text has this size, and at this depth. So a cycle does no harm.
 const TEXT_BYTES_MAX: usize = 2_000;
 const DEPTH_MAX: usize = 8;
+const PATH_PARTS_MAX: usize = 64;
 
 /// The value of a pickle. A string that is the whole value has no quotes.
 pub(super) fn describe(bytes: &[u8]) -> String {
@@ -53,14 +56,19 @@ impl Pickle<'_> {
         self.text(*self.tuple(arguments).get(2)?)
     }
 
-    /// The numbers in a NumPy buffer, up to the number that a text can show. `None` for a type
-    /// other than little-endian integers, floats and Booleans.
-    fn numbers(&self, buffer: Id, dtype: Id) -> Option<Vec<String>> {
+    /// The values in a NumPy buffer, up to the number that a text can show. `None` for a type
+    /// other than little-endian integers, floats, Booleans and strings.
+    fn elements(&self, buffer: Id, dtype: Id) -> Option<Vec<String>> {
         let Object::Bytes(bytes) = self.objects[buffer] else { return None };
         let Object::Call { arguments, state, .. } = self.objects[dtype] else { return None };
         self.text(*self.tuple(state?).get(1)?).filter(|byte_order| *byte_order != ">")?;
         let (kind, size) = self.text(*self.tuple(arguments).first()?)?.split_at_checked(1)?;
         let size = size.parse().ok().filter(|size| *size > 0)?;
+        if kind == "U" {
+            // The size counts UTF-32 characters, and zeros pad a shorter string.
+            let strings = bytes.chunks(usize::checked_mul(size, 4)?).take(TEXT_BYTES_MAX);
+            return strings.map(|string| Some(format!("{:?}", decode_utf32(string)?))).collect();
+        }
         let format = |bytes: &[u8]| match (kind, size) {
             ("f", 4) => Some(format!("{:?}", f32::from_le_bytes(bytes.try_into().ok()?))),
             ("f", 8) => Some(format!("{:?}", f64::from_le_bytes(bytes.try_into().ok()?))),
@@ -143,10 +151,10 @@ impl Printer<'_> {
                 return self.print_all(["{", ": ", "}"], entries, depth);
             }
             ("numpy", "scalar", &[dtype, buffer]) => {
-                pickle.numbers(buffer, dtype).map_or("<NumPy scalar>".into(), |all| all.concat())
+                pickle.elements(buffer, dtype).map_or("<NumPy scalar>".into(), |all| all.concat())
             }
             ("numpy", "_frombuffer", &[buffer, dtype, shape, ..]) => {
-                match pickle.numbers(buffer, dtype).filter(|_| pickle.tuple(shape).len() == 1) {
+                match pickle.elements(buffer, dtype).filter(|_| pickle.tuple(shape).len() == 1) {
                     Some(numbers) => format!("[{}]", numbers.join(", ")),
                     None => {
                         let parts = ["<ndarray of shape (", ", ", ")>"];
@@ -156,15 +164,66 @@ impl Printer<'_> {
             }
             ("numpy", "_reconstruct", _) => "<ndarray>".into(),
             ("torch", "_rebuild_tensor_v2", _) => "<Tensor>".into(),
-            // Such as a `Decimal`.
-            (_, _, &[argument]) if state.is_none() && pickle.text(argument).is_some() => {
+            // Some versions of Python pickle a member of an enum by its name.
+            ("builtins", "getattr", &[class, member]) => {
+                let class = pickle.own_class_name(class).or(pickle.global(class).map(|it| it.1));
+                format!("{}.{}", class.unwrap_or("object"), pickle.text(member).unwrap_or_default())
+            }
+            ("pathlib", _, parts) => {
+                let parts = parts.iter().take(PATH_PARTS_MAX).filter_map(|part| pickle.text(*part));
+                let path: PathBuf = parts.collect();
+                format!("{name}({:?})", path.to_string_lossy())
+            }
+            ("datetime", "date" | "datetime" | "time", &[packed, ref zone @ ..]) => {
+                let Object::Bytes(bytes) = pickle.objects[packed] else {
+                    return self.output += name;
+                };
+                self.output += &format_date_and_time(bytes).unwrap_or_else(|| format!("<{name}>"));
+                return zone.iter().take(1).for_each(|zone| {
+                    self.output += " ";
+                    self.print(*zone, depth + 1);
+                });
+            }
+            // Such as a `Decimal`, a `timedelta`, or a member of an enum.
+            (_, _, arguments)
+                if state.is_none()
+                    && entries.is_empty()
+                    && !arguments.is_empty()
+                    && !name.starts_with('_') =>
+            {
                 self.output += name;
-                return self.print_all(["(", ", ", ")"], &[argument], depth);
+                return self.print_all(["(", ", ", ")"], arguments, depth);
             }
             _ => format!("<{name}>"),
         };
         self.output += &text;
     }
+}
+
+fn decode_utf32(bytes: &[u8]) -> Option<String> {
+    let codes = bytes.as_chunks().0.iter().map(|code| u32::from_le_bytes(*code));
+    let text: Option<String> = codes.take(TEXT_BYTES_MAX).map(char::from_u32).collect();
+    Some(text?.trim_end_matches('\0').into())
+}
+
+/// The packed state of a `date`, a `time` or a `datetime`, in the format of Python's `str`. The
+/// highest bit of the month or the hour is the attribute `fold`.
+fn format_date_and_time(bytes: &[u8]) -> Option<String> {
+    Some(match *bytes {
+        [year_high, year_low, month, day] => {
+            let year = u16::from_be_bytes([year_high, year_low]);
+            format!("{year:04}-{:02}-{day:02}", month & 0x7f)
+        }
+        [hour, minute, second, high, middle, low] => {
+            let micros = u32::from_be_bytes([0, high, middle, low]);
+            let fraction = if micros == 0 { String::new() } else { format!(".{micros:06}") };
+            format!("{:02}:{minute:02}:{second:02}{fraction}", hour & 0x7f)
+        }
+        _ if bytes.len() == 10 => {
+            format!("{} {}", format_date_and_time(&bytes[..4])?, format_date_and_time(&bytes[4..])?)
+        }
+        _ => return None,
+    })
 }
 
 fn format_bool(value: bool) -> &'static str {

@@ -1,4 +1,3 @@
-use super::map_records::Record;
 use super::*;
 
 /// Pickles from Python 3.11 with NumPy 2, as base64, each with its text.
@@ -74,8 +73,9 @@ fn records_have_values_and_errors_and_may_be_cut_off() {
     let file = [record(1, 6, 3, b"K\x24."), record(2, 7, 9, failure), record(1, 8, 1 << 20, b"B")];
     let expected =
         [(6, Ok("36".into())), (7, Err("bad".into())), (8, Ok("<a Python object of 1MiB>".into()))];
-    let expected = expected.map(|(position, outcome)| Record { position, outcome });
-    assert_eq!(Vec::from_iter(map_records::parse(&file.concat())), expected);
+    let file = file.concat();
+    let records = map_records::parse(&file).map(|record| (record.position, record.outcome()));
+    assert_eq!(Vec::from_iter(records), expected);
     // A node that has crashed leaves zeros.
     assert_eq!(map_records::parse(&[0; 40]).count(), 0);
 }

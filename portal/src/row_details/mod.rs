@@ -4,9 +4,11 @@
 //! are fetched in the background and cached per session, and a page shows those that have arrived.
 //!
 //! - `attempts`: the duration and the nodes of tasks
+//! - `failed_items`: the errors of the items of a map or a batch scoring job
 //! - `jobs`: the names of jobs, and the progress of searches and batch scoring jobs
 
 pub(crate) mod attempts;
+pub(crate) mod failed_items;
 pub(crate) mod jobs;
 
 use parking_lot::Mutex;
@@ -25,6 +27,7 @@ const ENTRIES_MAX: usize = 2_000;
 #[derive(Default)]
 pub(crate) struct RowDetails {
     attempts: Arc<Cache<attempts::AttemptKey, Option<attempts::AttemptSummary>>>,
+    failed_items: Arc<Cache<failed_items::SearchKey, failed_items::Rows>>,
     jobs: Arc<Cache<u64, jobs::JobSummary>>,
 }
 
@@ -67,9 +70,17 @@ impl<K: Copy + Eq + Hash, V: Clone> Cache<K, V> {
         keys.iter().copied().filter(|key| entries.get(key).is_none_or(is_expired)).collect()
     }
 
-    /// Runs `fetch` in the background, and waits up to `REFRESH_WAIT_TIMEOUT` for it. If an earlier
-    /// refresh is still running at the end of that time, `fetch` is never started.
     async fn refresh(&self, fetch: impl Future<Output = ()> + Send + 'static) {
+        self.refresh_within(REFRESH_WAIT_TIMEOUT, fetch).await;
+    }
+
+    /// Runs `fetch` in the background, and waits up to `wait` for it. If an earlier refresh is
+    /// still running at the end of that time, `fetch` is never started.
+    async fn refresh_within(
+        &self,
+        wait: Duration,
+        fetch: impl Future<Output = ()> + Send + 'static,
+    ) {
         let refresh = async {
             let refresh_guard = Arc::clone(&self.refresh_lock).lock_owned().await;
             tokio::spawn(async move {
@@ -78,7 +89,7 @@ impl<K: Copy + Eq + Hash, V: Clone> Cache<K, V> {
             })
             .await
         };
-        let _ = timeout(REFRESH_WAIT_TIMEOUT, refresh).await;
+        let _ = timeout(wait, refresh).await;
     }
 }
 

@@ -4,6 +4,7 @@ use crate::json::{self, to_value};
 use crate::output::{Format, Listing, Row, Tone, column};
 use crate::text::{self, NONE};
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use yard_proto::v1;
 
 /// The width of the longest bar of a usage report, in characters.
@@ -169,6 +170,8 @@ pub struct Run<'a> {
     pub task: Option<(u32, i32)>,
     /// The task's parameters, and the arguments in which its job differs from the others.
     pub parameters: BTreeMap<String, String>,
+    /// The search, if the job is one.
+    pub search: Option<Arc<v1::SearchStatus>>,
 }
 
 /// The listing of an experiment's runs, with a column per parameter.
@@ -176,7 +179,7 @@ pub struct Run<'a> {
 pub fn run_listing(runs: &[Run<'_>]) -> Listing {
     let parameter_names: BTreeSet<&String> =
         runs.iter().flat_map(|run| run.parameters.keys()).collect();
-    let to_row = |Run { job, task, parameters }: &Run<'_>| {
+    let to_row = |Run { job, task, parameters, .. }: &Run<'_>| {
         let task_index = task.map(|(index, _)| index);
         let name = text::job_selector(job.id, task_index);
         let state = task.map_or(text::job_state(job.state), |(_, state)| text::task_state(state));

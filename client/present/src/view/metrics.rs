@@ -168,6 +168,14 @@ pub fn add_columns(
     }
 }
 
+/// The key that orders runs by a metric's `value`, with [`f64::total_cmp`]. Runs without a finite
+/// value come last, in either direction.
+#[must_use]
+pub fn sort_key(value: Option<f64>, descending: bool) -> f64 {
+    let value = value.filter(|value| value.is_finite());
+    value.map_or(f64::INFINITY, |value| if descending { -value } else { value })
+}
+
 /// Sorts the rows by the metric `name`. Rows without a finite value come last, in either direction.
 /// `tasks` has an entry per row.
 pub fn sort_by_metric(
@@ -176,11 +184,8 @@ pub fn sort_by_metric(
     name: &str,
     descending: bool,
 ) {
-    let sort_key = |task: &Option<&TaskMetrics>| {
-        let value = latest_value(*task, name).filter(|value| value.is_finite());
-        value.map_or(f64::INFINITY, |value| if descending { -value } else { value })
-    };
-    let mut rows: Vec<_> = tasks.iter().map(sort_key).zip(listing.rows.drain(..)).collect();
+    let keys = tasks.iter().map(|task| sort_key(latest_value(*task, name), descending));
+    let mut rows: Vec<_> = keys.zip(listing.rows.drain(..)).collect();
     rows.sort_by(|(left_key, _), (right_key, _)| left_key.total_cmp(right_key));
     listing.rows = rows.into_iter().map(|(_, row)| row).collect();
 }

@@ -49,7 +49,9 @@ pub fn best_trial(search: &SearchStatus) -> Option<&Trial> {
 /// step. In a search that ranks trials by their best value, the new value must also be better.
 pub fn update_running_trials(search: &mut SearchStatus, latest_metrics: &[v1::TaskMetrics]) {
     for trial in search.trials.iter_mut().filter(|trial| trial.state() == TrialState::Running) {
-        let trial_metrics = latest_metrics.iter().filter(|metrics| metrics.task == trial.task);
+        let trial_metrics = latest_metrics
+            .iter()
+            .filter(|metrics| (metrics.job_id, metrics.task) == (trial.job_id, trial.task));
         let mut metric_values = trial_metrics.flat_map(|metrics| &metrics.values);
         let is_better = |value: f64| {
             let best = trial.value.filter(|best| best.is_finite());

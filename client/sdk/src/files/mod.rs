@@ -10,5 +10,5 @@ mod output_path;
 mod remote;
 
 pub use location::{CODE_DIRECTORY_NAME, FileLocation, FileScope};
-pub use remote::{RemoteFiles, TaskFiles, is_directory};
+pub use remote::{RemoteFiles, TaskFiles, follow_symlinks, is_directory};
 pub use yard_runtime::download::DownloadProgress;

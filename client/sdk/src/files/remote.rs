@@ -370,6 +370,20 @@ fn remote_entry(entry: v1::FileEntry) -> RemoteEntry {
     RemoteEntry { name: entry.name, kind, attributes }
 }
 
+/// Follows the symlinks in the path of `location`, as a download does. Returns the location without
+/// symlinks, and the file or directory there.
+///
+/// # Errors
+/// If the path does not exist or leaves its output, or a call fails.
+pub async fn follow_symlinks(
+    cluster: &Cluster,
+    location: v1::FilePlace,
+) -> Result<(v1::FilePlace, LocatedEntry), Error> {
+    let files = RemoteFiles::new(cluster, location, Vec::new());
+    let located = locate(&files, &files.path).await?;
+    Ok((files.location_on_node(/* node_index */ 0, &located.path), located))
+}
+
 /// Whether `location` is a directory. Returns false for a file, and for a path that does not exist.
 ///
 /// # Errors

@@ -19,6 +19,9 @@ pub(crate) struct Series {
     pub(super) restarts: Vec<Restart>,
     #[serde(skip)]
     pub(super) is_downsampled: bool,
+    /// The value by which a search with `rank_by: best` ranks the run.
+    #[serde(skip)]
+    pub(super) best_value: Option<f64>,
 }
 
 /// The beginning of an attempt other than the first.
@@ -61,6 +64,10 @@ impl Series {
         let start_wall_ms = times_wall_ms.iter().copied().min().unwrap_or(0);
         let elapsed_ms = times_wall_ms.iter().map(|wall_ms| wall_ms - start_wall_ms).collect();
         Series { start_wall_ms, elapsed_ms, ..curve }
+    }
+
+    pub(crate) fn with_best_value(self, best_value: Option<f64>) -> Series {
+        Series { best_value, ..self }
     }
 
     pub(super) fn last_value(&self) -> Option<f64> {

@@ -6,17 +6,12 @@ use maud::{Markup, html};
 use yard_present::view::metrics::format_number;
 use yard_present::{text, view};
 
-/// `None` unless the page is that of a whole search that has a best trial, or that is running and
-/// has a trial with a value.
+/// `None` unless the page is that of a whole search that has a best trial.
 pub(super) fn render(frame: &JobFrame) -> Option<Markup> {
     let search = frame.details.search.as_ref().filter(|_| frame.is_whole_array())?;
-    let trial = search.trials.first().filter(|_| search.has_best || frame.is_running())?;
-    let value = trial.value.filter(|value| value.is_finite())?;
-    let title = match (search.has_best, frame.has_finished()) {
-        (true, true) => "Best trial",
-        (true, false) => "Best trial so far",
-        (false, _) => "Leading trial, not finished",
-    };
+    let trial = view::search::best_trial(search)?;
+    let value = trial.value?;
+    let title = if frame.has_finished() { "Best trial" } else { "Best trial so far" };
     let url = |tab_suffix| job_url(trial.job_id, tab_suffix, Some(trial.task));
     let outcomes = Outcomes::of(&frame.details)?;
     Some(html! {

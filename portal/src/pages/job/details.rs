@@ -28,6 +28,7 @@ pub(super) fn render(frame: &JobFrame, spec: Option<&JobSpec>) -> Markup {
     let items = function.zip(*task).and_then(|(function, task)| function.items_of(task));
     let properties = html::description_list(&[
         ("Python", &function.map(describe_call).unwrap_or_default()),
+        ("Function", &fields["labels"][python::FUNCTION_LABEL].as_str().unwrap_or_default()),
         ("Items", &items.map(python::format_items).unwrap_or_default()),
         ("Owner", &html! { (html::link(&owner_url, &job.owner)) " / " (job.workspace) }),
         ("Size", &jobs::size_text(job)),

@@ -42,9 +42,15 @@ fn progress_card(
 ) -> Markup {
     let percent = |done: u64, total: u64| (u128::from(done) * 100 / u128::from(total)).min(100);
     if frame.is_whole_array()
-        && let Some(outcomes) = Outcomes::of(&frame.details)
+        && let Some(outcomes) = frame.map_failures.outcomes.or_else(|| Outcomes::of(&frame.details))
     {
-        let value = format!("{}%", percent(outcomes.complete(), outcomes.total));
+        // The status of batch scoring has a percentage of its own, which includes failed items.
+        let value = match frame.details.batch {
+            Some(batch) if batch.failed > 0 => {
+                format!("{} / {}", outcomes.complete(), outcomes.total)
+            }
+            _ => format!("{}%", percent(outcomes.complete(), outcomes.total)),
+        };
         return stat_card("Progress", value, html! { (outcomes.describe()) (outcomes.meter()) });
     }
     let steps = steps.or_else(|| {
@@ -228,7 +234,7 @@ mod tests {
     fn an_estimate_beyond_the_time_limit_is_flagged() {
         let counts = Some(v1::TaskCounts { running: 1, ..Default::default() });
         let job = v1::Job { attempt: 1, counts, ..Default::default() };
-        let frame = JobFrame { job, details: Default::default(), task: None, task_status: None };
+        let frame = JobFrame { job, ..Default::default() };
         let render_with_limit = |limit_ms| {
             let mut priced_attempts = PricedAttempts::default();
             let deadline_cluster_ms = Some(limit_ms);

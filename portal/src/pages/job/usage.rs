@@ -190,8 +190,7 @@ mod tests {
         let frame = JobFrame {
             job: v1::Job { groups, ..Default::default() },
             details: v1::GetJobResponse { now: stamp(10), ..Default::default() },
-            task: None,
-            task_status: None,
+            ..Default::default()
         };
         let attempt = |allocation_id, granted, ended| v1::Attempt {
             allocation_id,

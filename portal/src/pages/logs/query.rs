@@ -67,6 +67,7 @@ pub(super) struct LogAddress<'a> {
 impl LogQuery {
     /// Applies the parameters that override others: `everywhere`, `other_task` and `other_rank`.
     pub(super) fn normalize(mut self) -> LogQuery {
+        self.search_text = self.search_text.trim().into();
         if self.searches_everywhere && self.is_search() {
             return LogQuery { search_text: self.search_text, ..LogQuery::default() };
         }

@@ -2,12 +2,13 @@
 
 use super::{OutputUrls, output_urls, path_card, render_file_name};
 use crate::files::{FileQuery, image};
-use crate::html;
+use crate::html::{self, sorting::natural_sort_key};
 use maud::{Markup, html};
 use yard_present::text;
 use yard_proto::v1::{self, FileKind};
 
-pub(super) const PAGE_SIZE: u32 = 200;
+/// Nodes list names by their bytes, so numbered names are in order only within a page.
+pub(super) const PAGE_SIZE: u32 = 1_000;
 /// A thumbnail is the whole image, which the browser loads when it scrolls into view.
 const THUMBNAIL_BYTES_MAX: u64 = 4 << 20;
 
@@ -19,9 +20,10 @@ pub(super) fn render(
 ) -> Markup {
     let urls_of = |path: &str| output_urls(job_id, query, &query.node, path);
     let entry_urls = |entry: &v1::FileEntry| urls_of(&format!("{}/{}", query.path, entry.name));
-    let (images, others): (Vec<_>, Vec<_>) = listing
-        .entries
-        .iter()
+    let mut entries = Vec::from_iter(&listing.entries);
+    entries.sort_by_cached_key(|entry| natural_sort_key(&entry.name));
+    let (images, others): (Vec<_>, Vec<_>) = entries
+        .into_iter()
         .partition(|entry| is_image(entry) && entry.size_bytes <= THUMBNAIL_BYTES_MAX);
     let rows = html! { @for entry in &others { (row(entry, &entry_urls(entry))) } };
     let next_key = listing.page.as_ref().map_or("", |page| &page.next_key);
@@ -68,7 +70,10 @@ fn row(entry: &v1::FileEntry, urls: &OutputUrls) -> Markup {
                 @match kind {
                     FileKind::Directory => a href=(urls.browse) { (name) "/" },
                     FileKind::File => a href=(urls.preview) { (name) },
-                    FileKind::Link => { (name) " → " (render_file_name(&entry.link_target)) }
+                    FileKind::Link => {
+                        a href=(urls.preview) { (name) }
+                        " → " (render_file_name(&entry.link_target))
+                    }
                     FileKind::Other | FileKind::Unspecified => {
                         (name) span.muted { " (cannot be downloaded)" }
                     }
@@ -78,7 +83,7 @@ fn row(entry: &v1::FileEntry, urls: &OutputUrls) -> Markup {
             // Checkpoints and the coordinators' copies have no times.
             td { @if entry.modified_wall_ms > 0 { (html::timestamp(entry.modified_wall_ms)) } }
             td {
-                @if matches!(kind, FileKind::File | FileKind::Directory) {
+                @if matches!(kind, FileKind::File | FileKind::Directory | FileKind::Link) {
                     a href=(urls.download) aria-label={ "Download " (entry.name) } { "Download" }
                 }
             }

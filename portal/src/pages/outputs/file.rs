@@ -2,30 +2,32 @@
 //! content is never inserted into the page as markup.
 
 use super::{OutputUrls, items, output_urls, path_card};
+use crate::app::AuthenticatedUser;
 use crate::error::Result;
+use crate::file_part::{FilePart, read_part};
 use crate::files::image::{self, IMAGE_BYTES_MAX, SVG_TYPE};
-use crate::files::{self, FileHead, FileQuery};
+use crate::files::{self, FileQuery};
 use crate::html;
 use crate::input::with_query;
 use crate::pages::job_frame::JobFrame;
 use crate::preview::{self, Content, Format, PREVIEW_BYTES_MAX, Preview, Table};
 use maud::{Markup, html};
-use yard_client::Client;
 use yard_present::text;
 use yard_proto::v1;
 
 pub(super) async fn render(
-    client: &Client,
+    viewer: &AuthenticatedUser,
     frame: &JobFrame,
     query: &FileQuery,
     location: &v1::FilePlace,
     as_text: bool,
 ) -> Result<Markup> {
+    let client = &viewer.client;
     let (head, entry) = tokio::join!(
-        files::read_head(client, location, PREVIEW_BYTES_MAX),
+        read_part(client, location, /* offset */ 0, PREVIEW_BYTES_MAX),
         files::find_entry(client, location),
     );
-    let FileHead { bytes, size_bytes } = head?;
+    let FilePart { bytes, size_bytes } = head?;
     let entry = v1::FileEntry { size_bytes, ..entry.unwrap_or_default() };
     let name = query.file_name();
     let urls = output_urls(location.job_id, query, &query.node, &query.path);
@@ -34,7 +36,7 @@ pub(super) async fn render(
         _ if size_bytes == 0 => html::empty_state("The file is empty."),
         _ if as_text => render_preview(&preview::build(Format::Text, &bytes, size_bytes)),
         Some(_) => render_image(name, &entry, &urls),
-        None => match items::render(client, frame, location).await? {
+        None => match items::render(viewer, frame, location).await? {
             Some(table) => table,
             None => render_preview(&preview::build(Format::of(name), &bytes, size_bytes)),
         },

@@ -196,7 +196,7 @@ async fn render_path(
     let client = &viewer.client;
     match files::list_if_directory(client, &location, &query.after, directory::PAGE_SIZE).await? {
         Some(listing) => Ok(directory::render(job_id, &query, &listing, &viewer.relative_url)),
-        None => file::render(client, frame, &query, &location, as_text).await,
+        None => file::render(viewer, frame, &query, &location, as_text).await,
     }
 }
 

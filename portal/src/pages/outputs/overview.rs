@@ -114,7 +114,9 @@ impl Overview<'_> {
                 }
                 td {
                     @if output.files > 0 && self.can_read_files {
-                        a href=(urls.download) { (output.name) ".tar" }
+                        a href=(urls.download) aria-label={ "Download " (output.name) } {
+                            "Download"
+                        }
                     }
                 }
             }

@@ -1,7 +1,7 @@
 //! The table of ranked runs, and its filters.
 
 use super::ranking::{Ranking, Run};
-use super::{RunQuery, row_actions};
+use super::{Goal, RunQuery, row_actions};
 use crate::html::{self, select, selection};
 use crate::input::with_query;
 use crate::pages::job_frame::job_url;
@@ -17,12 +17,13 @@ const UNSTARTED_STATES: [&str; 2] = ["Blocked", "Queued"];
 const FINISHED_STATES: [&str; 4] = ["Succeeded", "Failed", "Cancelled", "Stopped"];
 
 pub(super) fn filters(page_url: &str, ranking: &Ranking, query: &RunQuery) -> Markup {
-    let automatic_label = match (query.goal.is_empty(), ranking.is_higher_better) {
-        (true, true) => "Automatic: highest",
-        (true, false) => "Automatic: lowest",
-        (false, _) => "Automatic",
+    let default_label = match ranking.search_maximizes {
+        Some(true) => "As in the search: highest",
+        Some(false) => "As in the search: lowest",
+        None => "Not chosen",
     };
-    let goal_options = [("", automatic_label), ("min", "Lowest"), ("max", "Highest")];
+    let goal_options = [("", default_label), ("min", "Lowest"), ("max", "Highest")];
+    let goal = query.goal.map_or("", |goal| if goal == Goal::Max { "max" } else { "min" });
     let metric_options: Vec<_> =
         ranking.metric_names.iter().map(|name| (name.as_str(), name.as_str())).collect();
     let states: BTreeSet<&str> = ranking.runs.iter().map(|run| run.state.as_str()).collect();
@@ -31,19 +32,22 @@ pub(super) fn filters(page_url: &str, ranking: &Ranking, query: &RunQuery) -> Ma
             (html::hidden_input("workspace", &query.workspace))
             @if !metric_options.is_empty() {
                 (select("Metric", "metric", &ranking.metric, &metric_options))
-                (select("Best value", "goal", &query.goal, &goal_options))
+                (select("Best value", "goal", goal, &goal_options))
             }
             (select("State", "state", &query.state, &html::options_with_all(states)))
             button { "Apply" }
         }
     };
-    let is_changed = [&query.metric, &query.goal, &query.state].iter().any(|text| !text.is_empty());
+    let is_changed = !query.metric.is_empty() || !goal.is_empty() || !query.state.is_empty();
+    let needs_goal = ranking.maximizes.is_none() && !metric_options.is_empty();
     html! {
-        details #ranking open[is_changed] {
+        details #ranking open[is_changed || needs_goal] {
             summary {
-                @if ranking.metric.is_empty() { "Filter" } @else {
-                    "Ranked by " (ranking.metric)
-                    @if ranking.is_higher_better { ", highest first" } @else { ", lowest first" }
+                @match ranking.maximizes {
+                    Some(true) => { "Ranked by " (ranking.metric) ", highest first" }
+                    Some(false) => { "Ranked by " (ranking.metric) ", lowest first" }
+                    None if needs_goal => "To rank the runs, choose a metric and its best value",
+                    None => "Filter",
                 }
             }
             (form)
@@ -62,11 +66,13 @@ pub(super) fn table(
     sort_main_first(&mut metrics, &[&ranking.metric]);
     metrics.truncate(METRIC_COLUMNS_MAX);
     let has_metrics = !metrics.is_empty();
+    let best_run = ranking.best();
+    let has_places = best_run.is_some();
     let parameters: BTreeSet<&String> =
         shown_runs.iter().flat_map(|run| run.parameters.keys()).collect();
     let header = html! {
         (selection::header_cell())
-        @if has_metrics { th { "Place" } }
+        @if has_places { th { "Place" } }
         th { "Run" }
         th { "State" }
         @for name in &metrics { th.num { (name) } }
@@ -74,16 +80,15 @@ pub(super) fn table(
         @for name in &parameters { th.num { (name) } }
         th { span.unseen { "Actions" } }
     };
-    let best_run = ranking.best();
     // The Summary tab adds nothing to the URL of the job.
     let summary_tab_path = "";
     let rows = html! {
         @for run in shown_runs {
-            @let is_best = best_run.is_some() && run.place == Some(1);
+            @let is_best = run.place == Some(1);
             tr.best[is_best] id={ "run-" (run.job_id) "-" (run.task.unwrap_or(0)) } {
                 (selection::cell(&run.selector(), &run.label, &[]))
                 @if is_best { td { span.badge.good { "Best" } } }
-                @else if has_metrics {
+                @else if has_places {
                     td.muted { (run.place.map_or(text::NONE.into(), ordinal)) }
                 }
                 td { a href=(job_url(run.job_id, summary_tab_path, run.task)) { (run.label) } }
@@ -92,7 +97,7 @@ pub(super) fn table(
                     @let value = run.metric_values.get(*name).copied();
                     td.num { (value.map_or(text::NONE.into(), format_number)) }
                 }
-                @if has_metrics { td.num { (run.step) } }
+                @if has_metrics { td.num { (run.step(&ranking.metric)) } }
                 @for name in &parameters {
                     td.num.parameter { (run.parameters.get(*name).map_or("", String::as_str)) }
                 }
@@ -102,10 +107,34 @@ pub(super) fn table(
     };
     html! {
         (html::table_with_header("Runs", header, rows))
+        (ranking_notes(ranking, shown_runs))
         @if ranking.metric_names.len() > metrics.len() {
             p.footnote {
                 (metrics.len()) " of " (ranking.metric_names.len())
                 " metrics are shown. To see another one, rank by it."
+            }
+        }
+    }
+}
+
+/// Says why runs have no place, and which values are not the latest.
+fn ranking_notes(ranking: &Ranking, shown_runs: &[&Run]) -> Markup {
+    let results = shown_runs.iter().filter_map(|run| run.result.as_ref());
+    let best_value_metrics: BTreeSet<_> =
+        results.filter(|result| result.is_best_value).map(|result| &result.metric).collect();
+    html! {
+        @if !ranking.is_complete {
+            p.footnote {
+                "Some runs or metrics are left out, so no run has a place. "
+                code { "yard results" } " and " code { "yard experiment show" } " sort all of them."
+            }
+        } @else if ranking.maximizes.is_some() && shown_runs.iter().any(|run| run.place.is_none()) {
+            p.footnote { "Only a run that has succeeded with a finite value has a place." }
+        }
+        @for metric in best_value_metrics {
+            p.footnote {
+                "The search has " code { "rank_by: best" } ", so a trial's " (metric)
+                " is its best value, not its last."
             }
         }
     }
@@ -125,7 +154,7 @@ fn actions(run: &Run, best_run: Option<&Run>, cancelable_job_id: Option<u64>) ->
             @let run_parameters = [("run", &*selectors[0]), ("run", &*selectors[1])];
             a href=(with_query("compare", &run_parameters)) { "Compare with best" }
         }
-        @if run.step > 0 || !UNSTARTED_STATES.contains(&run.state.as_str()) {
+        @if !run.metric_values.is_empty() || !UNSTARTED_STATES.contains(&run.state.as_str()) {
             (row_actions::log_and_output_links(run.job_id, run.task))
         }
     }

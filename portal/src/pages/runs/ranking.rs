@@ -1,21 +1,21 @@
-//! Reads *runs* (jobs, or tasks of an array or a search) with their latest metrics, and ranks them.
+//! Reads *runs* (jobs, or tasks of an array or a search) with their metrics, and ranks them.
+//!
+//! **Invariant.** Only a search or the user says whether a metric should be low or high. Without
+//! that goal, no run has a place.
 
 use super::RunQuery;
 use crate::app::AuthenticatedUser;
 use crate::error::Result;
 use crate::pages::job_frame::JobFrame;
-use futures_util::{StreamExt, TryStreamExt, stream};
+use crate::pages::metric_curves::TrialResult;
+use crate::pages::metric_names::sort_main_first;
 use std::collections::{BTreeMap, BTreeSet};
 use yard_present::{text, view};
 use yard_proto::v1;
 use yard_sdk::inspect::runs_with_parameters;
 
 const RUNS_MAX: usize = 2_000;
-const CONCURRENT_JOBS_MAX: usize = 16;
 const METRIC_PAGES_MAX: usize = 16;
-/// By default, a metric whose name contains one of these is ranked highest first.
-const HIGHER_IS_BETTER_KEYWORDS: [&str; 7] =
-    ["acc", "auc", "bleu", "f1", "recall", "reward", "score"];
 
 /// One row of the ranking: a job, or one task of an array or a search.
 #[derive(Default)]
@@ -24,23 +24,28 @@ pub(super) struct Run {
     pub(super) task: Option<u32>,
     pub(super) label: String,
     pub(super) state: String,
-    pub(super) step: u64,
+    step: u64,
     pub(super) parameters: BTreeMap<String, String>,
-    /// The latest value of each metric.
+    /// The latest value of each metric. For the metric of a search, the value in `result`.
     pub(super) metric_values: BTreeMap<String, f64>,
-    /// The position in the ranking, from 1. `None` without a finite value of the metric.
+    pub(super) result: Option<TrialResult>,
+    /// The position among the runs that have succeeded with a finite value, from 1.
     pub(super) place: Option<usize>,
 }
 
 pub(super) struct Ranking {
-    /// Best first.
+    /// Best first, if the goal is known.
     pub(super) runs: Vec<Run>,
-    /// The metric that the runs are ranked by; empty if they have none.
+    /// The metric that the runs are ranked by or, without a goal, drawn by. Empty if they have
+    /// none.
     pub(super) metric: String,
     pub(super) metric_names: Vec<String>,
-    pub(super) is_higher_better: bool,
-    /// Whether the first run counts as the best. In a search, only a completed trial does.
-    has_best: bool,
+    /// Whether higher values are better, according to the searches among the jobs.
+    pub(super) search_maximizes: Option<bool>,
+    /// The same, unless the user has chosen a goal.
+    pub(super) maximizes: Option<bool>,
+    /// Whether all runs were read. If not, the best may be missing, so none has a place.
+    pub(super) is_complete: bool,
 }
 
 impl Run {
@@ -48,8 +53,18 @@ impl Run {
         self.metric_values.get(metric).copied().filter(|value| value.is_finite())
     }
 
+    /// The step of the trial's result if `metric` is that of its search, or else the latest step.
+    pub(super) fn step(&self, metric: &str) -> u64 {
+        let result = self.result.as_ref().filter(|result| result.metric == metric);
+        result.map_or(self.step, |result| result.step)
+    }
+
     pub(super) fn selector(&self) -> String {
         text::job_selector(self.job_id, self.task)
+    }
+
+    fn key(&self) -> (u64, u32) {
+        (self.job_id, self.task.unwrap_or(0))
     }
 }
 
@@ -60,40 +75,31 @@ impl Ranking {
         frame: &JobFrame,
         query: &RunQuery,
     ) -> Result<Ranking> {
-        let Some(search) = &frame.details.search else {
-            return Ranking::of_jobs(viewer, std::slice::from_ref(&frame.job), query).await;
-        };
-        let to_run = |trial: &v1::Trial| Run {
-            job_id: trial.job_id,
-            task: Some(trial.task),
-            label: text::job_selector(trial.job_id, Some(trial.task)),
-            state: view::search::state_name(trial),
-            step: trial.step,
-            parameters: search.parameters.iter().cloned().zip(trial.values.clone()).collect(),
-            ..Run::default()
-        };
-        let mut runs: Vec<Run> = search.trials.iter().map(to_run).collect();
-        load_latest_metrics(viewer, &mut runs).await?;
-        for (run, trial) in runs.iter_mut().zip(&search.trials) {
-            // A search may rank a trial by its best value instead of its last.
-            if let Some(value) = trial.value
-                && (search.ranks_by_best || !run.metric_values.contains_key(&search.metric))
-            {
-                run.metric_values.insert(search.metric.clone(), value);
+        let is_complete = true;
+        match frame.details.search.clone() {
+            Some(search) => {
+                Ranking::load(viewer, vec![search], Vec::new(), is_complete, query).await
+            }
+            None => {
+                Ranking::of_jobs(viewer, std::slice::from_ref(&frame.job), is_complete, query).await
             }
         }
-        Ok(Ranking::new(runs, Some(search), query))
     }
 
-    /// Ranks the runs of `jobs`, up to `RUNS_MAX` of them.
+    /// Ranks the runs of `jobs`, up to `RUNS_MAX` of them. `has_all_jobs` is false if the caller
+    /// has left out some jobs.
     pub(super) async fn of_jobs(
         viewer: &AuthenticatedUser,
         jobs: &[v1::Job],
+        has_all_jobs: bool,
         query: &RunQuery,
     ) -> Result<Ranking> {
-        let all_runs = runs_with_parameters(viewer, jobs, RUNS_MAX).await?;
         let mut runs = Vec::new();
-        for view::history::Run { job, task, parameters } in all_runs {
+        let mut searches = BTreeMap::new();
+        for view::history::Run { job, task, parameters, search } in
+            runs_with_parameters(viewer, jobs, RUNS_MAX).await?
+        {
+            searches.extend(search.map(|search| (job.id, search)));
             let state =
                 task.map_or(text::job_state(job.state), |(_, state)| text::task_state(state));
             let task = task.map(|(index, _)| index);
@@ -101,152 +107,199 @@ impl Ranking {
             let label = if jobs.len() > 1 { format!("{} #{selector}", job.name) } else { selector };
             runs.push(Run { job_id: job.id, task, label, state, parameters, ..Run::default() });
         }
-        use_trial_states(viewer, &mut runs).await?;
-        load_latest_metrics(viewer, &mut runs).await?;
-        Ok(Ranking::new(runs, None, query))
+        // Equal values keep this order, which is that of `yard experiment show`.
+        runs.sort_by_key(Run::key);
+        let run_count: usize = jobs.iter().map(|job| job.task_count as usize).sum();
+        let has_all_runs = has_all_jobs && runs.len() >= run_count;
+        // The newest search comes first, because it has the trials of those that it extends.
+        let searches = searches.into_values().rev().map(|search| (*search).clone()).collect();
+        Ranking::load(viewer, searches, runs, has_all_runs, query).await
     }
 
     pub(super) fn best(&self) -> Option<&Run> {
-        self.runs.first().filter(|run| self.has_best && run.place.is_some())
+        self.runs.iter().find(|run| run.place == Some(1))
     }
 
-    fn new(mut runs: Vec<Run>, search: Option<&v1::SearchStatus>, query: &RunQuery) -> Ranking {
-        let metric_names: BTreeSet<&String> =
-            runs.iter().flat_map(|run| run.metric_values.keys()).collect();
-        let metric_names: Vec<String> = metric_names.into_iter().cloned().collect();
-        let metric = ranking_metric(query, search, &metric_names).to_string();
-        // A search ranks its trials itself, by their rungs as well as their values, and sends them
-        // in that order. Keep that order, unless the user chooses another metric or a goal.
-        let search_with_own_ranking =
-            search.filter(|search| search.metric == metric && query.goal.is_empty());
-        let is_higher_better = if !query.goal.is_empty() {
-            query.goal == "max"
-        } else if let Some(search) = search_with_own_ranking {
-            search.maximizes
-        } else {
-            HIGHER_IS_BETTER_KEYWORDS.iter().any(|keyword| metric.to_lowercase().contains(keyword))
-        };
-        if search_with_own_ranking.is_none() {
-            sort_best_first(&mut runs, &metric, is_higher_better);
+    /// Ranks `runs` together with the trials of `searches`, which may be among them.
+    async fn load(
+        viewer: &AuthenticatedUser,
+        mut searches: Vec<v1::SearchStatus>,
+        runs: Vec<Run>,
+        has_all_runs: bool,
+        query: &RunQuery,
+    ) -> Result<Ranking> {
+        let trials = searches.iter().flat_map(|search| &search.trials);
+        let trial_keys = trials.map(|trial| (trial.job_id, trial.task));
+        let keys = trial_keys.chain(runs.iter().map(Run::key)).collect();
+        let (latest, has_all_metrics) = read_latest_metrics(viewer, &keys).await?;
+        for search in &mut searches {
+            view::search::update_running_trials(search, &latest);
         }
-        let scored_runs = runs.iter_mut().filter(|run| run.finite_value(&metric).is_some());
-        for (index, run) in scored_runs.enumerate() {
-            run.place = Some(index + 1);
+        let runs = combine(&searches, runs, latest);
+        Ok(Ranking::new(runs, &searches, has_all_runs && has_all_metrics, query))
+    }
+
+    fn new(
+        mut runs: Vec<Run>,
+        searches: &[v1::SearchStatus],
+        is_complete: bool,
+        query: &RunQuery,
+    ) -> Ranking {
+        let names = runs.iter().flat_map(|run| run.metric_values.keys().cloned());
+        let metric_names = Vec::from_iter(names.collect::<BTreeSet<_>>());
+        let mut main_names: Vec<&str> = metric_names.iter().map(String::as_str).collect();
+        sort_main_first(&mut main_names, &[]);
+        let metric = Some(&*query.metric)
+            .filter(|metric| !metric.is_empty())
+            .or(searches.first().map(|search| &*search.metric))
+            .or(main_names.first().copied())
+            .unwrap_or_default()
+            .to_string();
+        // Searches with different metrics leave open which of them the user cares about.
+        let is_relevant =
+            |search: &&v1::SearchStatus| query.metric.is_empty() || search.metric == metric;
+        let goals =
+            searches.iter().filter(is_relevant).map(|search| (&search.metric, search.maximizes));
+        let goals: BTreeSet<_> = goals.collect();
+        let search_maximizes = goals.first().filter(|_| goals.len() == 1).map(|(_, goal)| *goal);
+        let maximizes = query.goal.map(|goal| goal == super::Goal::Max).or(search_maximizes);
+        // A search orders its trials by their rungs as well as their values, and they come first.
+        let has_search_order = maximizes == search_maximizes
+            && searches.first().is_some_and(|search| {
+                let mut other_runs = runs.iter().skip(search.trials.len());
+                search.metric == metric && other_runs.all(|run| run.finite_value(&metric).is_none())
+            });
+        if let Some(descending) = maximizes.filter(|_| !has_search_order) {
+            let key = |run: &Run| view::metrics::sort_key(run.finite_value(&metric), descending);
+            runs.sort_by(|left, right| key(left).total_cmp(&key(right)));
         }
-        let has_best = search_with_own_ranking.is_none_or(|search| search.has_best);
-        Ranking { runs, metric, metric_names, is_higher_better, has_best }
+        if maximizes.is_some() && is_complete {
+            let has_result =
+                |run: &&mut Run| run.state == "Succeeded" && run.finite_value(&metric).is_some();
+            for (run, place) in runs.iter_mut().filter(has_result).zip(1..) {
+                run.place = Some(place);
+            }
+        }
+        Ranking { runs, metric, metric_names, search_maximizes, maximizes, is_complete }
     }
 }
 
-/// Renames the states of trials: a search blocks the task of a trial that is `Paused`, and cancels
-/// that of a trial that is `Stopped`.
-async fn use_trial_states(viewer: &AuthenticatedUser, runs: &mut [Run]) -> Result<()> {
-    let may_differ =
-        |run: &Run| run.task.is_some() && matches!(run.state.as_str(), "Blocked" | "Cancelled");
-    let job_ids: BTreeSet<u64> =
-        runs.iter().filter(|run| may_differ(run)).map(|run| run.job_id).collect();
-    let mut reads = Vec::new();
-    for job_id in job_ids {
-        reads.push(viewer.client.job(v1::GetJobRequest { job_id }));
-    }
-    let jobs: Vec<_> = stream::iter(reads).buffered(CONCURRENT_JOBS_MAX).try_collect().await?;
-    let trials =
-        jobs.iter().filter_map(|job| job.search.as_ref()).flat_map(|search| &search.trials);
-    let trials: BTreeMap<_, _> =
-        trials.map(|trial| ((trial.job_id, Some(trial.task)), trial)).collect();
-    for run in runs {
-        if let Some(trial) = trials.get(&(run.job_id, run.task)) {
+/// The trials of `searches` in their order, as `yard results` lists them, and then the other
+/// `runs`.
+fn combine(
+    searches: &[v1::SearchStatus],
+    runs: Vec<Run>,
+    latest: Vec<v1::TaskMetrics>,
+) -> Vec<Run> {
+    let mut latest: BTreeMap<_, _> =
+        latest.into_iter().map(|metrics| ((metrics.job_id, metrics.task), metrics)).collect();
+    let mut with_metrics = |run: Run| {
+        let v1::TaskMetrics { step, values, .. } = latest.remove(&run.key()).unwrap_or_default();
+        let metric_values = values.into_iter().map(|metric| (metric.name, metric.value)).collect();
+        Run { step, metric_values, ..run }
+    };
+    let listed_keys: Vec<_> = runs.iter().map(Run::key).collect();
+    let mut listed: BTreeMap<_, _> = runs.into_iter().map(|run| (run.key(), run)).collect();
+    let mut seen_keys = BTreeSet::new();
+    let mut combined = Vec::new();
+    for search in searches {
+        for trial in search.trials.iter().filter(|it| seen_keys.insert((it.job_id, it.task))) {
+            let (job_id, task) = (trial.job_id, Some(trial.task));
+            let mut run =
+                with_metrics(listed.remove(&(job_id, trial.task)).unwrap_or_else(|| Run {
+                    job_id,
+                    task,
+                    label: text::job_selector(job_id, task),
+                    parameters:
+                        search.parameters.iter().cloned().zip(trial.values.clone()).collect(),
+                    ..Run::default()
+                }));
             run.state = view::search::state_name(trial);
+            run.result = TrialResult::of(search, trial);
+            run.metric_values.remove(&search.metric);
+            run.metric_values.extend(trial.value.map(|value| (search.metric.clone(), value)));
+            combined.push(run);
         }
     }
-    Ok(())
+    combined.extend(listed_keys.iter().filter_map(|key| listed.remove(key)).map(with_metrics));
+    combined
 }
 
-/// Fills in each run's latest step and metric values. Stops reading a job at its first task that is
-/// not in `runs`, so that a large array is not read in full.
-async fn load_latest_metrics(viewer: &AuthenticatedUser, runs: &mut [Run]) -> Result<()> {
-    let job_ids = Vec::from_iter(runs.iter().map(|run| run.job_id).collect::<BTreeSet<_>>());
-    let mut run_by_task: BTreeMap<_, _> =
-        runs.iter_mut().map(|run| ((run.job_id, run.task.unwrap_or(0)), run)).collect();
+/// The latest metrics of the tasks in `keys`, and whether all were read. Stops reading a job after
+/// its last task in `keys`, so that a large array is not read in full.
+async fn read_latest_metrics(
+    viewer: &AuthenticatedUser,
+    keys: &BTreeSet<(u64, u32)>,
+) -> Result<(Vec<v1::TaskMetrics>, bool)> {
+    let last_tasks: BTreeMap<u64, u32> = keys.iter().copied().collect();
+    let mut all_metrics = Vec::new();
+    let job_ids = last_tasks.keys().copied().collect();
     let mut request = v1::LatestMetricsRequest { job_ids, page: None, training: false };
     for _ in 0..METRIC_PAGES_MAX {
         let response = viewer.client.latest_metrics(request.clone()).await?;
         viewer.add_warnings(
             response.warnings.into_iter().chain(view::metrics::warnings(&response.tasks)),
         );
-        for task_metrics in response.tasks {
-            match run_by_task.get_mut(&(task_metrics.job_id, task_metrics.task)) {
-                Some(run) => {
-                    run.step = task_metrics.step;
-                    run.metric_values.extend(
-                        task_metrics.values.into_iter().map(|metric| (metric.name, metric.value)),
-                    );
-                }
-                None => request.job_ids.retain(|id| *id != task_metrics.job_id),
+        for metrics in response.tasks {
+            if Some(&metrics.task) >= last_tasks.get(&metrics.job_id) {
+                request.job_ids.retain(|id| *id != metrics.job_id);
             }
+            all_metrics.push(metrics);
         }
         let after_key = response.page.unwrap_or_default().next_key;
         if after_key.is_empty() || request.job_ids.is_empty() {
-            return Ok(());
+            return Ok((all_metrics, true));
         }
         request.page = Some(v1::Page { after_key, ..Default::default() });
     }
-    viewer.add_warnings(["some metrics may be missing; `yard results` ranks all runs".into()]);
-    Ok(())
-}
-
-/// The metric to rank by: the user's choice, or else the search's metric, or else the
-/// alphabetically last metric with `loss` in its name (so `val_loss` beats `train_loss`), or else
-/// the alphabetically first metric. `metric_names` must be sorted.
-fn ranking_metric<'a>(
-    query: &'a RunQuery,
-    search: Option<&'a v1::SearchStatus>,
-    metric_names: &'a [String],
-) -> &'a str {
-    if !query.metric.is_empty() {
-        return &query.metric;
-    }
-    let search_metric = search.map(|search| &search.metric);
-    let loss_metric = metric_names.iter().rfind(|name| name.contains("loss"));
-    search_metric.or(loss_metric).or(metric_names.first()).map_or("", String::as_str)
-}
-
-/// Sorts the runs best first. Those without a finite value of the metric come last.
-fn sort_best_first(runs: &mut [Run], metric: &str, is_higher_better: bool) {
-    let sort_key = |run: &Run| match run.finite_value(metric) {
-        Some(value) if is_higher_better => -value,
-        Some(value) => value,
-        None => f64::INFINITY,
-    };
-    runs.sort_by(|a, b| sort_key(a).total_cmp(&sort_key(b)));
+    Ok((all_metrics, false))
 }
 
 #[cfg(test)]
 mod tests {
+    use super::super::Goal;
     use super::*;
 
-    fn ranking(search: Option<&v1::SearchStatus>) -> Ranking {
-        let runs = [f64::NAN, 2.0, 1.0].into_iter().zip(0..).map(|(loss, job_id)| Run {
+    /// A search whose trials have succeeded with these values, best first.
+    fn search(job_id: u64, metric: &str, maximizes: bool, values: [f64; 2]) -> v1::SearchStatus {
+        let state = v1::TrialState::Succeeded.into();
+        let trial = |(value, task)| v1::Trial {
             job_id,
-            metric_values: [("loss".into(), loss)].into(),
-            ..Run::default()
-        });
-        Ranking::new(runs.collect(), search, &RunQuery::default())
+            task,
+            state,
+            value: Some(value),
+            ..Default::default()
+        };
+        let trials = values.into_iter().zip(0..).map(trial).collect();
+        v1::SearchStatus { metric: metric.into(), maximizes, trials, ..Default::default() }
+    }
+
+    fn winner(
+        searches: &[v1::SearchStatus],
+        is_complete: bool,
+        metric: &str,
+        goal: Option<Goal>,
+    ) -> Option<String> {
+        let query = RunQuery { metric: metric.into(), goal, ..RunQuery::default() };
+        let runs = combine(searches, Vec::new(), Vec::new());
+        Ranking::new(runs, searches, is_complete, &query).best().map(Run::selector)
     }
 
     #[test]
-    fn only_runs_with_a_finite_value_have_a_place() {
-        let ranking = ranking(None);
-        let places = Vec::from_iter(ranking.runs.iter().map(|run| (run.job_id, run.place)));
-        assert_eq!(places, [(2, Some(1)), (1, Some(2)), (0, None)]);
-        assert_eq!(ranking.best().unwrap().job_id, 2);
+    fn searches_have_a_common_winner_only_if_they_agree_on_the_goal() {
+        let with = |other| [search(2, "iou", true, [0.7, 0.1]), other];
+        let same_goal = with(search(1, "iou", true, [0.9, 0.5]));
+        assert_eq!(winner(&same_goal, true, "", None).unwrap(), "1[0]");
+        let other_direction = with(search(1, "iou", false, [0.5, 0.9]));
+        assert_eq!(winner(&other_direction, true, "iou", None), None);
+        assert_eq!(winner(&other_direction, true, "iou", Some(Goal::Min)).unwrap(), "2[1]");
+        let other_metric = with(search(1, "loss", false, [0.5, 0.9]));
+        assert_eq!(winner(&other_metric, true, "", None), None);
+        assert_eq!(winner(&other_metric, true, "loss", None).unwrap(), "1[0]");
     }
 
     #[test]
-    fn a_search_keeps_its_order_and_may_have_no_best_trial() {
-        let ranking =
-            ranking(Some(&v1::SearchStatus { metric: "loss".into(), ..Default::default() }));
-        assert_eq!(Vec::from_iter(ranking.runs.iter().map(|run| run.job_id)), [0, 1, 2]);
-        assert!(ranking.best().is_none());
+    fn there_is_no_winner_among_a_part_of_the_runs() {
+        assert_eq!(winner(&[search(2, "iou", true, [0.7, 0.1])], false, "", None), None);
     }
 }

@@ -116,7 +116,7 @@ async fn table(
                 @if let Some(items) = map.and_then(|map| map.items_of(task.index)) {
                     td { (items_cell(job, task, items)) }
                 }
-                td { (badge(&task.state_name)) @if task.is_stalled { " " (badge("Stalled")) } }
+                td { (state_cell(frame, task)) }
                 td { (exit_cell(task)) }
                 (duration_and_node_cells(last_attempts.get(&task.index), frame.now().cluster_ms))
                 @for name in &names {
@@ -140,6 +140,16 @@ async fn table(
                 (names.len()) " of " (all_names.len())
                 " parameters are shown. A task's page has all."
             }
+        }
+    }
+}
+
+fn state_cell(frame: &JobFrame, task: &Task) -> Markup {
+    html! {
+        (badge(&task.state_name))
+        @if task.is_stalled { " " (badge("Stalled")) }
+        @if let Some(count) = frame.map_failures.counts_by_task.get(&task.index) {
+            " " span.badge.bad { (text::count(*count, "failed item")) }
         }
     }
 }

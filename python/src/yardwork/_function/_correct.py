@@ -12,6 +12,7 @@ from typing import Any
 
 from .._errors import InvalidError
 from . import _bundle, _pickles
+from ._environment import function_label
 from ._intent import MAY_DIFFER, Intent
 from ._loader import NEWER_CLASSES, ORIGINAL_STATE
 
@@ -67,6 +68,8 @@ def replace_objects(
                 shutil.copyfileobj(reader, writer)
     original.unlink()
     changes = {name: value for name, value in fields.items() if name != MAY_DIFFER}
+    if "function" in objects:
+        changes["labels"] = {**(fields.get("labels") or {}), **function_label(objects["function"])}
     return {**changes, "env": {**packed.facts["environment"], **env}}
 
 

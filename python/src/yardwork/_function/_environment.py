@@ -14,6 +14,7 @@ from . import _bundle
 from ._intent import MAY_DIFFER
 
 _NAME_CHARS_MAX = 40
+_LABEL_BYTES_MAX = 63
 
 
 def bundle_job(bundle: Path, fields: dict[str, Any]) -> tuple[dict[str, Any], list[str]]:
@@ -40,12 +41,22 @@ def bundle_job(bundle: Path, fields: dict[str, Any]) -> tuple[dict[str, Any], li
     return {**fields, "env": env, "command": ["/bin/sh", "-c", line]}, [f"--attach={bundle}"]
 
 
-def job_name(function: object, default: str) -> str:
-    """The name of a function, class or callable object as a job's name; `default` for a lambda."""
+def function_label(function: object) -> dict[str, str]:
+    """The label from which the portal shows a job's function."""
+    name = _name(function).encode(errors="ignore")[:_LABEL_BYTES_MAX].decode(errors="ignore")
+    return {"yard-function": name} if name.isprintable() else {}
+
+
+def _name(function: object) -> str:
     while isinstance(function, functools.partial):
         function = function.func
     name = getattr(function, "__name__", None)
-    name = name if isinstance(name, str) else type(function).__name__
+    return name if isinstance(name, str) else type(function).__name__
+
+
+def job_name(function: object, default: str) -> str:
+    """The name of a function, class or callable object as a job's name; `default` for a lambda."""
+    name = _name(function)
     words = re.findall("[a-z0-9]+", name.lower()) if name.isidentifier() else []
     name = "_".join(words)[:_NAME_CHARS_MAX]
     # Commands would read a number as an id, and `last` as the newest job.

@@ -18,7 +18,7 @@ from typing import Any
 from .._cluster import submit
 from .._errors import Error, InvalidError, RemoteError
 from .._function import _bundle, _yielded
-from .._function._environment import bundle_job, job_name
+from .._function._environment import bundle_job, function_label, job_name
 from .._job import Job
 from .._program import Program
 from ._job import MAP_LABEL, UNNAMED_LABEL
@@ -176,16 +176,17 @@ def _submit(
         objects[f"batch-{task}"] = items[indices.start : indices.stop]
         labels[f"batch-{task}"] = f"items[{indices.start}:{indices.start + plan.batch}]"
     unnamed = {} if fields.get("name") else {UNNAMED_LABEL: "true"}
+    own_labels = {**plan.labels(), **function_label(function), **unnamed}
     fields = {
         "name": job_name(function, "map"),
         **fields,
         "array": {**fields["array"], "indices": f"0-{plan.task_count - 1}"},
-        "labels": {**(fields.get("labels") or {}), **plan.labels(), **unnamed},
+        "labels": {**(fields.get("labels") or {}), **own_labels},
         "outputs": _with_results(fields.get("outputs") or []),
     }
     with tempfile.TemporaryDirectory(prefix="yard-map-") as directory:
         bundle = Path(directory, "map.zip")
-        imports = ["_map._worker_changes", "_map._worker_checkpoints"]
+        imports = ["_map._worker_changes", "_map._worker_checkpoints", "runtime"]
         _bundle.write(bundle, "_map._worker", objects, fields, labels=labels, imports=imports)
         fields, options = bundle_job(bundle, fields)
         try:

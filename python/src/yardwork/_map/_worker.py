@@ -12,6 +12,7 @@ import sys
 from pathlib import Path
 from typing import IO
 
+from .. import runtime
 from .._function import _loader, _pickles, _records
 from ._worker_changes import Changes
 from ._worker_checkpoints import ResultCheckpoints, claim_checkpoint_dir
@@ -19,6 +20,8 @@ from ._worker_checkpoints import ResultCheckpoints, claim_checkpoint_dir
 RESULT_BYTES_MAX = 255 << 20
 # An attached file of a retry. It has a byte per item, which is 1 if an earlier job has its result.
 FINISHED_FILE = "map-finished"
+# The number of items that have raised in a task that succeeds nevertheless. The portal reads it.
+_FAILED_ITEMS_METRIC = "yard_map/failed_items"
 
 
 def main() -> None:
@@ -29,7 +32,9 @@ def main() -> None:
     checkpoints = ResultCheckpoints(path) if settings["batch"] > 1 else None
     restored = checkpoints.restored if checkpoints else b""
     finished = _finished_earlier(first, settings["batch"])
-    finished.update(record.number for record in _records.read(io.BytesIO(restored)))
+    kinds = {record.number: record.kind for record in _records.read(io.BytesIO(restored))}
+    finished.update(kinds)
+    failed_count = list(kinds.values()).count(_records.RAISED)
     with path.open("wb") as file:
         _append(file, restored)
         index, failure = first, "cannot load the function or its items"
@@ -54,6 +59,7 @@ def main() -> None:
                     description = f"{failure}:\n{_loader.describe(error)}"
                     record = _records.pack_failure(_records.RAISED, index, description, error)
                     print(description, file=sys.stderr)
+                    failed_count += 1
                     if not settings["return_exceptions"]:
                         if checkpoints:
                             # `yard retry` and the portal continue from the checkpoint.
@@ -63,6 +69,8 @@ def main() -> None:
                 _append(file, record)
                 finished.add(index)
             else:
+                if failed_count:
+                    runtime.report({_FAILED_ITEMS_METRIC: failed_count})
                 return
         except BaseException as error:  # noqa: BLE001
             description = f"{failure}:\n{_loader.describe(error)}"

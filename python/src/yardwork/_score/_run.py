@@ -15,7 +15,7 @@ from typing import Any
 from .._cluster import submit
 from .._errors import InvalidError
 from .._function import _bundle
-from .._function._environment import bundle_job, job_name
+from .._function._environment import bundle_job, function_label, job_name
 from .._function._intent import Intent
 from .._program import Program
 from . import _items, _remote
@@ -57,8 +57,9 @@ def run_score(
 ) -> Scores:
     settings = _batch_settings(batch, workers)
     _check(function, fields)
+    fields = {**fields, "labels": {**(fields.get("labels") or {}), **function_label(function)}}
     if not fields.get("name"):
-        labels = {**(fields.get("labels") or {}), UNNAMED_SCORE_LABEL: "true"}
+        labels = {**fields["labels"], UNNAMED_SCORE_LABEL: "true"}
         fields = {**fields, "name": job_name(function, "score"), "labels": labels}
     path = os.fspath(items) if isinstance(items, (str, os.PathLike)) else None
     if path is None and not upload:

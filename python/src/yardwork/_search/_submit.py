@@ -12,7 +12,7 @@ from typing import Any
 from .._cluster import _SEARCH_SETTINGS, submit
 from .._errors import InvalidError
 from .._function import _bundle, _correct
-from .._function._environment import bundle_job, job_name
+from .._function._environment import bundle_job, function_label, job_name
 from .._job import Job, related_job_ids
 from .._program import Program
 from .._retry import finished_info, retry, retry_bundle
@@ -47,6 +47,7 @@ def submit_function(
         _bundle.write(bundle, "_search._trial", objects, fields, imports=["runtime"])
         space, file = _choices.save(choices, Path(directory))
         labels = {**(fields.get("labels") or {}), _choices.SPACE_LABEL: space}
+        labels.update(function_label(function))
         fields = {"name": job_name(function, "search"), **fields, "labels": labels}
         fields, options = bundle_job(bundle, {**fields, "search": {**search, "params": params}})
         return submit(program, fields, *options, f"--attach={file}")
