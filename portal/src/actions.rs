@@ -222,8 +222,11 @@ pub(crate) async fn drain_node(
     let request =
         v1::DrainRequest { node: node.clone(), reason, deadline_ms, ..Default::default() };
     caller.client.drain(request).await?;
-    let effect_on_jobs =
-        deadline.map_or("finish first".into(), |delay| format!("be requeued after {delay}"));
+    let effect_on_jobs = match deadline_ms {
+        None => "finish first".into(),
+        Some(0) => "be requeued now".into(),
+        Some(delay_ms) => format!("be requeued after {}", yard_common::format_duration(delay_ms)),
+    };
     if !job_ids.is_empty() {
         caller.add_warnings([format!("{} will {effect_on_jobs}", vm::describe_jobs(&job_ids))]);
     }
@@ -269,6 +272,11 @@ pub(crate) async fn resize_pool(
     pool: String,
     ResizeBody { min, max, running_jobs_policy: requested_policy }: ResizeBody,
 ) -> Result<Outcome> {
+    if min > max {
+        let message =
+            format!("cannot resize pool {pool}: the minimum of {min} exceeds the maximum of {max}");
+        return Err(WebError::invalid(message, "lower the minimum, or raise the maximum"));
+    }
     let response = caller.client.pool(v1::GetPoolRequest { pool: pool.clone() }).await?;
     let managed = response.pool.and_then(|pool| pool.managed).unwrap_or_default();
     let Some(old_settings) = managed.settings.clone() else {

@@ -233,13 +233,13 @@ impl UsageFilter {
         let zone: usage::Zone = if self.time_zone.is_empty() {
             usage::Zone::default()
         } else {
-            self.time_zone.parse()?
+            self.time_zone.trim().parse()?
         };
         let resolve = |field: &str, text: &str| -> Result<Option<u64>> {
             if text.is_empty() {
                 return Ok(None);
             }
-            let time = Time::parse(text, Direction::Past)
+            let time = Time::parse(text.trim(), Direction::Past)
                 .map_err(|fix| WebError::invalid(format!("invalid {field}: {text:?}"), &fix))?;
             Ok(Some(zone.resolve(time, now_wall_ms)?))
         };

@@ -55,6 +55,8 @@ async fn handle_request(State(app): State<Arc<App>>, request: Request, next: Nex
         ["api/", "auth/device"].iter().any(|prefix| relative_url.starts_with(prefix))
             || is_poll_from_open_page;
     let url_after_sign_in = sign_in::destination(request.method(), &relative_url);
+    let session = app.session_cookie(request.headers()).filter(|_| !should_send_json);
+    let session = session.and_then(|secret| app.sessions.get_and_touch(secret));
     // An error response is replaced by a rendered one below, which must keep the headers that
     // explain the error.
     let mut kept_headers = Vec::new();
@@ -72,7 +74,11 @@ async fn handle_request(State(app): State<Arc<App>>, request: Request, next: Nex
             StatusCode::UNAUTHORIZED => {
                 sign_in::page(&app, url_after_sign_in, &error.message_with_fix())
             }
-            _ => layout::error_page(&app.site, &error),
+            _ => {
+                // Messages that were meant for this page must not appear on an unrelated one.
+                session.inspect(|session| session.flash_messages.lock().clear());
+                layout::error_page(&app.site, &error)
+            }
         };
         *response.status_mut() = error.status;
         response

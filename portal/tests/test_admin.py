@@ -4,6 +4,7 @@ import os
 import signal
 import subprocess
 import tempfile
+from collections.abc import Iterator
 
 import pytest
 import requests
@@ -184,3 +185,88 @@ def test_the_overview_names_a_coordinator_that_is_down(
                 expect(guest.locator("main")).to_contain_text("Coordinators up2 / 3")
         finally:
             yard("dev stop")
+
+
+def test_the_period_of_usage_is_in_the_zone_that_it_names(page: Page) -> None:
+    page.goto("usage?since=2027-01-05")
+    assert "2027-01-05T00:00:00Z" in page.locator(".usage > p", has_text="(UTC)").inner_text()
+
+
+def test_usage_keeps_its_form_after_a_bad_value(page: Page) -> None:
+    page.goto("usage?since=01/05/2027&time_zone=UTC+")
+    assert "invalid since" in page.locator("main").text_content()
+    assert page.locator("[name=since]").count() == 1
+
+
+def test_a_pool_links_only_to_its_own_nodes(page: Page) -> None:
+    page.goto("pools")
+    link = page.locator("#pool-default").get_by_role("link", name="nodes")
+    assert link.get_attribute("href") == "nodes?pool=default"
+
+
+@pytest.fixture
+def empty_pool(ui: Api) -> Iterator[str]:
+    """A pool whose budget is exhausted."""
+    yard("pool create empty --provider local --shape 1cpu-512mb --max 3 --price 2 --idle 1m")
+    yard("budget set --pool empty 0/day --warn-at 50")
+    yield "pools/empty"
+    ui("pools/empty/delete", {})
+
+
+def test_resizing_checks_its_numbers(page: Page, ui: Api, empty_pool: str) -> None:
+    assert "lower the minimum" in ui(f"{empty_pool}/resize", {"min": 2, "max": 1}, 400)["fix"]
+    page.goto(empty_pool)
+    page.get_by_role("button", name="Resize").click()
+    for value in "", "1.5", "-1":
+        fill(page, Minimum_VMs=value)
+        assert page.locator("dialog input:invalid").count() == 1
+
+
+def test_a_cleared_setting_gets_its_default(page: Page, empty_pool: str) -> None:
+    page.goto(f"{empty_pool}/edit")
+    for name in "min", "idle", "daily_budget.warn_percent":
+        page.locator(f"[name='{name}']").fill("")
+    press(page, "Save pool")
+    managed = shown("pool show empty")["managed"]
+    assert (managed["idle_ms"], managed["budgets"][0]["warn_percent"]) == (600_000, 80)
+
+
+def test_a_saved_pool_has_each_warning_once(page: Page, empty_pool: str) -> None:
+    page.goto(f"{empty_pool}/edit")
+    fill(page, Description="spent")
+    press(page, "Save pool")
+    assert page.locator(".banner", has_text="is exhausted").count() == 1
+
+
+def test_a_second_drain_keeps_the_reason(page: Page) -> None:
+    yard("node drain n1 --reason fan")
+    try:
+        page.goto("nodes/n1")
+        assert page.get_by_label("Reason").input_value() == "fan"
+        assert "Node n1 is drained" in page.locator("#warnings").inner_text()
+    finally:
+        yard("node undrain n1")
+
+
+def test_the_error_of_an_action_on_a_missing_job_does_not_reach_another_page(page: Page) -> None:
+    headers = {"Origin": page.evaluate("location.origin")}
+    assert page.request.post("jobs/999999/cancel", headers=headers).status == 404
+    page.goto("nodes")
+    assert "999999" not in page.locator("main").inner_text()
+
+
+def test_a_double_click_signs_in_and_a_viewer_gets_no_editor(guest: Page) -> None:
+    add_user("val", "--role viewer --workspace vision")
+    with shared_portal() as (url, _):
+        guest.goto(yard("portal link", "val"))
+        # Counts the submissions that the page allows, without sending any.
+        count = guest.evaluate("""() => {
+            let count = 0;
+            const record = (event) => { count += !event.defaultPrevented; event.preventDefault(); };
+            addEventListener("submit", record);
+            for (const _ of [1, 2]) document.querySelector("form button").click();
+            return count;
+        }""")
+        guest.goto("about:blank")
+        sign_in(guest, "val")
+        assert (count, guest.goto(f"{url}submit").status) == (1, 403)

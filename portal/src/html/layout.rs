@@ -58,7 +58,11 @@ impl Page {
                 ([(PAGE_VERSION_HEADER, version)], Html(content)).into_response()
             };
         }
-        let flash_messages = std::mem::take(&mut *viewer.session.flash_messages.lock());
+        let mut flash_messages = std::mem::take(&mut *viewer.session.flash_messages.lock());
+        // The warnings of an action may be ones that the page shows anyway.
+        flash_messages.retain(|(tone, text)| {
+            *tone != Tone::Plain || !content.0.contains(&with_inline_code(text).0)
+        });
         let body = html! {
             a.skip href={ "./" (viewer.relative_url) "#main" } { "Skip to content" }
             (navigation::sidebar(viewer))

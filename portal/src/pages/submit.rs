@@ -5,6 +5,7 @@
 
 mod view;
 
+use crate::access::Access;
 use crate::actions::Outcome;
 use crate::app::{App, AuthenticatedUser};
 use crate::cloning::{self, CloneQuery, EditableClone};
@@ -63,6 +64,7 @@ pub(super) async fn page(
     user: AuthenticatedUser,
     Query(query): Query<EditorQuery>,
 ) -> Result<Response> {
+    Access::USER.require(&user, "submit jobs")?;
     let clone = query.load_clone(&user).await?;
     let job_file = clone.as_ref().map(|clone| clone.job_file.clone());
     let content = if query.mode == "yaml" {

@@ -6,10 +6,11 @@ use crate::html::layout::{Page, RefreshInterval};
 use crate::html::{self, select, stat_card};
 use crate::input::Query;
 use crate::queries::{self, UsageFilter};
+use axum::http::StatusCode;
 use axum::response::Response;
 use maud::{Markup, html};
 use std::collections::BTreeMap;
-use yard_present::output::Format;
+use yard_present::output::{Format, Tone};
 use yard_present::view;
 use yard_proto::v1::{self, UsageAmounts};
 
@@ -23,8 +24,20 @@ pub(super) async fn page(
     user: AuthenticatedUser,
     Query(filter): Query<UsageFilter>,
 ) -> Result<Response> {
+    // An invalid filter is reported below the form, which keeps what was typed.
+    let report = match render_report(&user, &filter).await {
+        Err(error) if error.status == StatusCode::BAD_REQUEST => {
+            html::banner(Tone::Bad, &error.message_with_fix())
+        }
+        result => result?,
+    };
+    let body = html! { (filter_form(&filter)) (report) };
+    Ok(Page { refresh_interval: RefreshInterval::Slow, ..Page::new("Usage", body) }.respond(&user))
+}
+
+async fn render_report(user: &AuthenticatedUser, filter: &UsageFilter) -> Result<Markup> {
     let query = filter.to_query(yard_sdk::now_wall_ms())?;
-    let mut report = queries::usage(&user, &query).await?;
+    let mut report = queries::usage(user, &query).await?;
     report.rows = merge_gpu_models(report.rows);
     let sum_rows = |amount_of: fn(UsageAmounts) -> f64| {
         report
@@ -52,8 +65,7 @@ pub(super) async fn page(
         let hours = row.value[hours_key].as_f64().unwrap_or(0.0);
         html! { (group_name) (html::meter(hours / total_hours)) }
     });
-    let body = html! {
-        (filter_form(&filter))
+    Ok(html! {
         div.stats {
             (total_card("GPU-hours", |usage| usage.gpu_hours, "allocated to jobs"))
             (total_card("CPU-hours", |usage| usage.cpu_hours, "allocated to jobs"))
@@ -67,12 +79,10 @@ pub(super) async fn page(
         section.card.usage {
             @if listing.rows.is_empty() { (html::empty_state("No usage in this period.")) }
             @else { (table) }
-            @for note in yard_sdk::usage::notes(&report, &query.zone) {
-                p.muted { (html::with_inline_code(&note)) }
-            }
+            // The period stays in the report's time zone, which its note names.
+            @for note in yard_sdk::usage::notes(&report, &query.zone) { p.muted { (note) } }
         }
-    };
-    Ok(Page { refresh_interval: RefreshInterval::Slow, ..Page::new("Usage", body) }.respond(&user))
+    })
 }
 
 /// Merges the rows that differ only in their GPU model, so that each group has one row.

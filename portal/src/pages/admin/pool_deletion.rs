@@ -151,7 +151,7 @@ fn render_stop_step(pool: &v1::Pool, machines: &[v1::Machine]) -> Markup {
 fn render_node_removal_instructions(pool: &v1::Pool) -> Markup {
     let body = html! {
         p {
-            "Drain " (html::link(&with_query("nodes", &[("q", &pool.name)]), "each node"))
+            "Drain " (html::link(&with_query("nodes", &[("pool", &pool.name)]), "each node"))
             ", stop its agent, and remove it:"
         }
         (command(&["yard node rm NODE"]))

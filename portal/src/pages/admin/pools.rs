@@ -103,9 +103,14 @@ async fn pool_nodes(user: &AuthenticatedUser, pool: &str) -> Result<Vec<v1::Node
 /// Empty unless the pool is managed.
 fn resize_button(pool: &v1::Pool) -> Markup {
     let Some(settings) = pools::provisioning(pool) else { return html! {} };
+    let limits = [("Minimum VMs", "min", settings.min), ("Maximum VMs", "max", settings.max)];
     let fields = html! {
-        (html::input("Minimum VMs", "min", &settings.min.to_string(), ""))
-        (html::input("Maximum VMs", "max", &settings.max.to_string(), ""))
+        @for (label, name, value) in limits {
+            label {
+                span { (label) }
+                input type="number" name=(name) value=(value) min="0" max=(u32::MAX) required;
+            }
+        }
         (html::select("Jobs on VMs above the maximum", "running", "requeue", &RUNNING_JOBS_OPTIONS))
     };
     let effect = "The pool scales with demand between these limits.";
@@ -119,7 +124,7 @@ fn render_card(user: &AuthenticatedUser, pool: &v1::Pool, budgets: &[v1::Budget]
         |budget: &&v1::Budget| budget.key.as_ref().is_some_and(|key| key.pool == pool.name);
     let description = pool.settings.as_ref().map_or("", |settings| &settings.description);
     let nodes = html::link(
-        &with_query("nodes", &[("q", &pool.name)]),
+        &with_query("nodes", &[("pool", &pool.name)]),
         text::count(pool.nodes.into(), "node"),
     );
     html! {

@@ -60,8 +60,9 @@ pub(in crate::pages) async fn page(
 fn drain_buttons(node: &v1::Node) -> Markup {
     let url = format!("nodes/{}", encode_segment(&node.name));
     let object_name = format!("node {}", node.name);
+    let reason = node.drain.as_ref().map_or("", |drain| &drain.reason);
     let drain_fields = html! {
-        (html::input("Reason", "reason", "", "Optional"))
+        (html::input("Reason", "reason", reason, "Optional"))
         (html::select("Running jobs", "deadline", "", &DRAIN_DEADLINE_OPTIONS))
     };
     html! {
@@ -76,8 +77,16 @@ fn drain_buttons(node: &v1::Node) -> Markup {
 
 /// The page's warnings: the node's drain and notice, and its problems other than health conditions.
 fn warnings(details: &v1::GetNodeResponse, node: &v1::Node) -> Vec<String> {
-    let drain_and_notice_texts = &details.leaving[..];
-    let mut warnings = [&details.warnings[..], drain_and_notice_texts].concat();
+    // A banner capitalizes its first word, which must therefore not be the node's name.
+    let with_noun = |text: &String| {
+        if text.starts_with(&format!("{} ", node.name)) {
+            format!("node {text}")
+        } else {
+            text.clone()
+        }
+    };
+    let mut warnings =
+        Vec::from_iter(details.warnings.iter().chain(&details.leaving).map(with_noun));
     warnings.extend(view::node::describe_shortage(node).map(|text| format!("the node {text}")));
     let unsaved_data = details.machine.as_ref().and_then(view::vm::unsaved_data_problem);
     warnings.extend(unsaved_data.map(|(problem, fix)| format!("{problem}; {fix}")));

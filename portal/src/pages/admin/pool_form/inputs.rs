@@ -1,6 +1,6 @@
 //! The inputs of the pool form. Each shows a hint, or the reason why its value was refused.
 
-use super::values::Values;
+use super::values::{Values, default_of};
 use crate::error::Problem;
 use crate::html::{banner, with_inline_code};
 use maud::{Markup, html};
@@ -37,10 +37,10 @@ impl Inputs<'_> {
             (self.text("image", "Default container image", "None", "For jobs that name no image"))
         };
         let size = html! {
-            (self.text("min", "Minimum VMs", "0", "Kept and paid for even while idle"))
-            (self.text("max", "Maximum VMs", "4", ""))
-            (self.text("idle", "Idle time", "10m", "Before a VM is deleted"))
-            (self.text("boot_timeout", "Boot timeout", "20m", "To boot, join and run the setup"))
+            (self.text("min", "Minimum VMs", "", "Kept and paid for even while idle"))
+            (self.text("max", "Maximum VMs", "", ""))
+            (self.text("idle", "Idle time", "", "Before a VM is deleted"))
+            (self.text("boot_timeout", "Boot timeout", "", "To boot, join and run the setup"))
             @if !self.is_new {
                 (self.choice("running", "Jobs on VMs above the maximum", &RUNNING_JOBS_OPTIONS))
                 (self.choice("reset_backoff", "After failed orders", &BACKOFF_OPTIONS))
@@ -83,7 +83,7 @@ impl Inputs<'_> {
         let label = |text: &str| format!("{period} {text}");
         html! {
             (self.text(&name("limit"), &label("budget"), "None", ""))
-            (self.text(&name("warn_percent"), &label("warning at, %"), "80", ""))
+            (self.text(&name("warn_percent"), &label("warning at, %"), "", ""))
             (self.choice(&name("stops_jobs"), &label("limit: running jobs"), &STOPS_JOBS_OPTIONS))
             (self.text(&name("webhook"), &label("alert webhook"), "None", ""))
         }
@@ -91,6 +91,7 @@ impl Inputs<'_> {
 
     fn text(&self, name: &str, label: &str, placeholder: &str, hint: &str) -> Markup {
         let is_invalid = self.problem_of(name).is_some();
+        let placeholder = default_of(name).unwrap_or(placeholder);
         let control = html! {
             input id=(name) name=(name) value=(self.value(name)) placeholder=(placeholder)
                 autocomplete="off" autocapitalize="off" spellcheck="false"

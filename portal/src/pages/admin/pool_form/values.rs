@@ -17,6 +17,18 @@ pub(super) const ORIGINAL_PREFIX: &str = "was.";
 /// Values by the name of their input, which is the field's path in the REST API.
 pub(super) type Values = BTreeMap<String, String>;
 
+/// The value that an empty input stands for, which is also its placeholder.
+pub(super) fn default_of(name: &str) -> Option<&'static str> {
+    match name {
+        "min" => Some("0"),
+        "max" => Some("4"),
+        "idle" => Some("10m"),
+        "boot_timeout" => Some("20m"),
+        "daily_budget.warn_percent" | "monthly_budget.warn_percent" => Some("80"),
+        _ => None,
+    }
+}
+
 /// The values that a pool's form is opened with.
 pub(super) fn of_pool(pool: &v1::Pool) -> Values {
     let general = pool.settings.clone().unwrap_or_default();
@@ -63,7 +75,8 @@ pub(super) fn of_pool(pool: &v1::Pool) -> Values {
     values
 }
 
-/// The fields of a posted form that the user has changed. A cleared field has an empty value.
+/// The fields of a posted form that the user has changed. A cleared field has its default, or else
+/// an empty value.
 pub(super) fn edited(posted: &Values) -> Values {
     let value_of = |name: &str| posted.get(name).map_or("", |value| value.trim());
     let is_changed = |name: &str| value_of(name) != value_of(&format!("{ORIGINAL_PREFIX}{name}"));
@@ -76,7 +89,10 @@ pub(super) fn edited(posted: &Values) -> Values {
     let names = posted.keys().map(|name| name.trim_start_matches(ORIGINAL_PREFIX));
     names
         .filter(|name| is_changed(name) || is_repriced(name))
-        .map(|name| (name.into(), value_of(name).into()))
+        .map(|name| {
+            let default = default_of(name).filter(|_| value_of(name).is_empty());
+            (name.into(), default.unwrap_or(value_of(name)).into())
+        })
         .collect()
 }
 
