@@ -8,7 +8,7 @@ use nix::libc::O_PATH;
 use serde::{Deserialize, Serialize};
 use std::ffi::OsStr;
 use std::fs::{self, File};
-use std::io::{self, ErrorKind, Write};
+use std::io::{self, BufRead, BufReader, ErrorKind, Write};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::OpenOptionsExt;
 use std::os::unix::net::UnixStream;
@@ -113,7 +113,10 @@ pub(super) fn copy_entry(shim_dir: &Path, name: &str, entry: &LockedEntry) -> io
     entry.clear()?;
     // The archive has the marker of a complete entry.
     let directory = entry.path().join("copy");
-    let archive = send(shim_dir, &AgentRequest::Copy(name.into()))?;
+    let mut archive = BufReader::new(send(shim_dir, &AgentRequest::Copy(name.into()))?);
+    if archive.fill_buf()?.is_empty() {
+        return Err(io::Error::other("no other node has them"));
+    }
     let manifest =
         unpack(archive, &directory, EVACUATED_LIST_BYTES_MAX).map_err(io::Error::other)?;
     // Bytecode is valid only for a source of the same age.

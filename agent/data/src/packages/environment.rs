@@ -214,13 +214,12 @@ impl EnvironmentBuilder<'_> {
             return Err(failure);
         }
         println!("searching the other nodes for these packages");
-        match copy_entry(Path::new(&self.request.shim_directory), name, entry) {
-            Ok(()) => Ok(format!("{}; another node's packages were copied", failure.message)),
-            Err(error) => {
-                println!("no other node has sent them: {error}");
-                Err(failure)
-            }
+        if let Err(error) = copy_entry(Path::new(&self.request.shim_directory), name, entry) {
+            let message = format!("{}; cannot copy the packages: {error}", failure.message);
+            return Err(PackageFailure { message, ..failure });
         }
+        println!("copied them from another node");
+        Ok(format!("{}; another node's packages were copied", failure.message))
     }
 
     /// Installs the packages in a new environment, and removes the local projects again.

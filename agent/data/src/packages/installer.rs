@@ -17,7 +17,6 @@ use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use yard_agent_base::cache::compute_key;
-use yard_common::spec::python::PackageFileFormat;
 
 /// Temporary files for the installer. They are created in its working directory, so that relative
 /// `-r` paths in them still resolve: such a path is relative to the file that contains it.
@@ -256,14 +255,20 @@ impl<'a> Installer<'a> {
     ) -> Result<Option<String>, PackageFailure> {
         let sources = self.packages.requirements.source_options().cloned();
         let lines: Vec<String> = sources.chain(requirements).collect();
-        let make_command = || {
+        let make_command = |flag: Option<&str>| {
             let mut command = self.pip_command("install", entry);
-            command.args(["--no-deps", "-r", REQUIREMENTS_FILE]);
+            command.args(["--no-deps", "-r", REQUIREMENTS_FILE]).args(flag);
             command.args(prefix.into_iter().flat_map(|prefix| [Path::new("--prefix"), prefix]));
             command.args(self.builds_without_isolation().then_some("--no-build-isolation"));
             command
         };
-        Ok(self.run_install((&lines, &[]), entry, make_command)?.1)
+        let run = |flag| self.run_install((&lines, &[]), entry, || make_command(flag));
+        let result = run(None).or_else(|failure| match failure.cause {
+            // uv's cache may have the build backend.
+            FailureCause::IndexUnreachable => run(Some("--offline")).map_err(|_| failure),
+            FailureCause::Job | FailureCause::Killed | FailureCause::Node => Err(failure),
+        });
+        Ok(result?.1)
     }
 
     pub(super) fn uninstall(
@@ -351,7 +356,6 @@ impl<'a> Installer<'a> {
         };
         let extras = self.request.options.extras.join(",");
         let project = if extras.is_empty() { ".".into() } else { format!(".[{extras}]") };
-        let names_lock = PackageFileFormat::of(package_file) == PackageFileFormat::Lock;
         // A file with only dependency groups is no project to uv.
         let has_only_groups = || {
             !self.request.options.groups.is_empty()
@@ -362,8 +366,7 @@ impl<'a> Installer<'a> {
             DependencyFormat::Preinstall | DependencyFormat::CondaPipList => {
                 vec!["-r", REQUIREMENTS_FILE]
             }
-            DependencyFormat::UvLock if names_lock => Vec::new(),
-            DependencyFormat::UvLock => vec!["--no-default-groups"],
+            DependencyFormat::UvLock => Vec::new(),
             DependencyFormat::PackageProject => vec!["-e", &project],
             DependencyFormat::ProjectDependencies if has_only_groups() => Vec::new(),
             DependencyFormat::ProjectDependencies => vec!["-r", PYPROJECT_FILE],

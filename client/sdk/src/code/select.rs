@@ -6,7 +6,7 @@
 //! 2. A directory without files is uploaded, since a job may write to it.
 //! 3. A matching line of `.yardignore` includes or excludes a path.
 //! 4. Files that git tracks are uploaded.
-//! 5. Paths that match git's ignore files are excluded.
+//! 5. Paths that match git's ignore files are excluded, and so are virtual environments.
 
 use super::git::{RepositoryFiles, TrackedPaths};
 use super::ignore_file::{IgnoreFile, Rule, YARDIGNORE};
@@ -78,6 +78,8 @@ enum Exclusion {
     BuiltIn,
     /// The path is a socket, a named pipe or a device.
     SpecialFile,
+    /// The path is a Python virtual environment, which works only at its own path.
+    VirtualEnvironment,
     /// A rule of `.yardignore`, given as `FILE:LINE`.
     Yardignore(String),
     /// A rule of git's ignore files, given as `FILE:LINE`.
@@ -94,6 +96,7 @@ impl Exclusion {
     fn reason(&self) -> &str {
         match self {
             Exclusion::BuiltIn => "always excluded",
+            Exclusion::VirtualEnvironment => "a virtual environment",
             Exclusion::SpecialFile => "not a regular file",
             Exclusion::Yardignore(location) | Exclusion::Gitignore(location) => location,
         }
@@ -209,6 +212,9 @@ impl DirectoryRules {
                     .then_some(Exclusion::Gitignore(gitignore_rule.location))
             }),
         };
+        let is_environment = || yardignore_rule.is_none() && path.join("pyvenv.cfg").exists();
+        let exclusion = exclusion
+            .or_else(|| (is_dir && is_environment()).then_some(Exclusion::VirtualEnvironment));
         exclusion.filter(|exclusion| {
             exclusion.applies_to_tracked_files() || !self.tracked.contains(path)
         })

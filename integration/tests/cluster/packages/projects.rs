@@ -271,11 +271,14 @@ fn a_node_copies_the_packages_of_another_while_the_index_is_down_as_root() {
     let result = run_on("n4");
     assert_eq!(result.exit_code, 0, "{result}");
     result.assert_stderr_has(&["another node's packages were copied"]);
+    write_work_file(&hosts.home, "edited.py", "");
+    let result = run_on("n1");
+    assert_eq!(result.exit_code, 0, "the node has cached what the build needs: {result}");
 
     write_work_file(&hosts.home, "r.txt", &format!("-i {}\nmore\n", PackageIndex::url()));
     let result = run_on("n4");
     assert_ne!(result.exit_code, 0, "{result}");
-    result.assert_stderr_has(&["is unavailable"]);
+    result.assert_stderr_has(&["is unavailable", "no other node has them"]);
 }
 
 #[test]

@@ -96,6 +96,13 @@ fn member_of_a_workspace_gets_its_locked_dependencies() {
 }
 
 #[test]
+fn project_with_a_lock_file_gets_the_default_groups_of_uv_sync() {
+    let fixture = Fixture::start();
+    fixture.write_locked_project(".", "", "[dependency-groups]\ndev = ['base==1']\n");
+    assert_eq!(fixture.run_and_split_stdout("pyproject.toml", PRINT_VERSION), ["1"]);
+}
+
+#[test]
 fn lock_file_that_would_be_ignored_is_refused() {
     let fixture = Fixture::start();
     let assert_refused = |file: &str, expected: &str| {

@@ -81,7 +81,7 @@ fn uv_gets_extras_and_groups_as_flags() {
     for (format, expected_suffix) in [
         (DependencyFormat::ProjectDependencies, "-r pyproject.toml --extra=a --group=b"),
         (DependencyFormat::PackageProject, "-e .[a] --group=b"),
-        (DependencyFormat::UvLock, "--no-default-groups --extra=a --group=b"),
+        (DependencyFormat::UvLock, "bin/python --extra=a --group=b"),
     ] {
         let mut fixture = InstallerFixture::new(format);
         fixture.packages.working_directory = project.path().into();

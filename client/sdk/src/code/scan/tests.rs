@@ -121,6 +121,13 @@ fn tracked_files_are_uploaded_even_if_gitignore_matches_them() {
 }
 
 #[test]
+fn a_virtual_environment_is_uploaded_only_if_it_is_included() {
+    let root = temp_dir_with(&[(".yardignore", "!kept/\n")]);
+    touch(root.path(), "env/pyvenv.cfg env/lib/a.py kept/pyvenv.cfg");
+    assert_eq!(uploaded_paths(&scan_directory(root.path())), ".yardignore kept/pyvenv.cfg");
+}
+
+#[test]
 fn negated_yardignore_rules_include_paths_inside_excluded_directories() {
     let rules = "runs/\n!data/a.csv\n!data/deep/**/*.txt\n!runs/best/\n!*.json\n";
     let root = temp_dir_with(&[(".gitignore", "data/\n.venv/\n"), (".yardignore", rules)]);
