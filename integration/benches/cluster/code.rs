@@ -89,6 +89,9 @@ fn measure_packages(cluster: &BenchCluster) {
     print_ms("uv_flush", time_ms(sync));
     print_ms("packages_first", time_ms(run_job));
     print_ms("packages_again", median_time_ms(|_| run_job()));
+    // The part of those times that is not due to the environment.
+    let plain_args = [&run_args[..], &["--", "/usr/bin/python3", "-c", ""]].concat();
+    print_ms("packages_none", median_time_ms(|_| drop(cluster.yard(&plain_args))));
     write_requirements(&format!("{REQUIREMENTS}{ADDED_REQUIREMENT}"));
     print_ms("uv_one_more", time_ms(|| install("uv-cache")));
     print_ms("packages_one_more", time_ms(run_job));
