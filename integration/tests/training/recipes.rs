@@ -172,6 +172,14 @@ fn drain_during_a_save(hosts: &MultiHostCluster, recipe: &Recipe) {
     };
     let mut ranks = hosts.processes(host);
     ranks.retain(|process| process.command_line().contains("train.py"));
+    // CNTK's files are open too briefly to be seen, unless closing them is delayed.
+    let delay_closes = |rank: &Process| {
+        let mut strace = Command::new("strace");
+        strace.args(["-qqo/dev/null", "-eclose", "-einject=close:delay_enter=2s", "-p"]);
+        strace.arg(rank.pid.to_string()).spawn().expect("strace is installed")
+    };
+    let is_brief = |rank: &&Process| recipe.name == "cntk" && rank.children().is_empty();
+    let tracers: Vec<_> = ranks.iter().filter(is_brief).map(delay_closes).collect();
     wait_until("a rank is frozen during a save", /* poll_interval_ms */ 0, || {
         let Some(rank) = ranks.iter().copied().find(is_saving) else { return false };
         rank.freeze();
@@ -184,6 +192,7 @@ fn drain_during_a_save(hosts: &MultiHostCluster, recipe: &Recipe) {
         rank.thaw();
         is_caught
     });
+    tracers.into_iter().for_each(|mut tracer| drop(tracer.wait()));
     hosts.yard(&["node", "undrain", &format!("n{host}")]).run_ok();
 }
 
