@@ -264,8 +264,10 @@ impl<'a> Installer<'a> {
         };
         let run = |flag| self.run_install((&lines, &[]), entry, || make_command(flag));
         let result = run(None).or_else(|failure| match failure.cause {
-            // uv's cache may have the build backend.
-            FailureCause::IndexUnreachable => run(Some("--offline")).map_err(|_| failure),
+            FailureCause::IndexUnreachable => {
+                println!("the index is unreachable; trying with this node's earlier downloads");
+                run(Some("--offline")).map_err(|_| failure)
+            }
             FailureCause::Job | FailureCause::Killed | FailureCause::Node => Err(failure),
         });
         Ok(result?.1)
