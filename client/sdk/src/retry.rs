@@ -5,10 +5,14 @@ mod batch;
 mod clone;
 mod code;
 mod rehearsal;
+mod settings;
+mod start;
 mod trials;
 
 pub use clone::{CloneScope, CloneSelection, ClonedJob, clone_job};
 pub use rehearsal::submit_rehearsal;
+pub use settings::COPY_LABEL;
+pub use start::{StartChoice, find_start_choice, start_choices};
 
 use crate::cluster::Cluster;
 use crate::code::{BUNDLE_MISSING_ERROR, CodeBundle};
@@ -27,6 +31,7 @@ use yard_client::new_request_id;
 use yard_common::id::TaskRange;
 use yard_common::limits::SPEC_ENTRIES_MAX;
 use yard_common::spec::JobSpec;
+use yard_common::spec::policy::CheckpointMode;
 use yard_present::text;
 use yard_present::view::state::has_ended;
 use yard_proto::convert::request_id_to_bytes;
@@ -58,6 +63,8 @@ pub struct RetryOptions {
     pub set: Vec<String>,
     /// Adds this many trials to a search, instead of repeating it.
     pub trials: Option<u32>,
+    /// The name of one of the job's [`start_choices`]; by default, the first.
+    pub start: Option<String>,
 }
 
 /// A new job that repeats an old one.
@@ -97,7 +104,7 @@ pub async fn retry_with_request_id(
 ) -> Result<(), Error> {
     let selected_job = resolve_one(cluster, &options.job).await?;
     let job_id = selected_job.job;
-    let response = cluster.client.job(v1::GetJobRequest { job_id }).await?;
+    let response = settings::load_original(cluster, job_id).await?;
     let job = response.job.clone().unwrap_or_default();
     check_has_finished(&job, job_id, options)?;
     check_no_hidden_values(&response.spec, &job)?;
@@ -126,7 +133,7 @@ pub async fn retry_with_request_id(
     if range_chunks.is_empty() || inherits_tasks {
         range_chunks = vec![&tasks];
     }
-    let spec = with_explicit_isolation(&response.spec, &job);
+    let (spec, fields) = spec_and_changes(cluster, &response.spec, &job, options).await;
     let spec = match options.trials {
         Some(count) => trials::spec_with_new_trials(&spec, job_id, count)?,
         None if partly_retried_search.is_some() => trials::spec_with_retries(&spec, job_id, &tasks),
@@ -139,7 +146,7 @@ pub async fn retry_with_request_id(
         } else {
             retry_spec(&spec, range_chunk, &dependency_ids)?
         };
-        change_fields(key_order::restore(spec, &response.spec), &options.fields, &options.set)
+        change_fields(key_order::restore(spec, &response.spec), &fields, &options.set)
     };
     let specs = range_chunks.iter().map(spec_for).collect::<Result<Vec<String>, Error>>()?;
     let replacement = code::replacement(cluster, &response, &specs[0], &tasks, options).await?;
@@ -157,13 +164,50 @@ pub async fn retry_with_request_id(
             spec = batch::continue_job(cluster, &response, &spec, options, new_code).await?;
         }
         let submit = |spec: String| {
-            let spec = key_order::restore(spec, &response.spec);
+            let spec = settings::with_copy_label(key_order::restore(spec, &response.spec), job_id);
             let code = response.code.clone();
             submit_retry(cluster, request_id, spec, code, new_bundle, &job, range_chunk)
         };
-        on_submitted(submit_resuming_if_possible(cluster, &job, options, spec, submit).await?);
+        on_submitted(submit_at_start(cluster, &response, options, request_id, spec, submit).await?);
     }
     Ok(())
+}
+
+/// The spec to retry, and the fields that are still to be changed in it. A job with roles or
+/// alternatives has several amounts of memory, which are changed here.
+async fn spec_and_changes(
+    cluster: &Cluster,
+    spec: &str,
+    job: &v1::Job,
+    options: &RetryOptions,
+) -> (String, JobFields) {
+    let spec = with_explicit_isolation(spec, job);
+    let fields = options.fields.clone();
+    let Some(memory) = &fields.memory else { return (spec, fields) };
+    let granted_bytes = settings::granted_memory(cluster, job).await;
+    match settings::with_memory_of_groups(&spec, memory, &granted_bytes) {
+        Some(spec) => (spec, JobFields { memory: None, ..fields }),
+        None => (spec, fields),
+    }
+}
+
+/// Submits `spec` with `submit`, so that the new job starts where `options` says.
+async fn submit_at_start<F: Future<Output = Result<SubmittedRetry, Error>>>(
+    cluster: &Cluster,
+    original: &v1::GetJobResponse,
+    options: &RetryOptions,
+    request_id: Option<&str>,
+    spec: String,
+    submit: impl Fn(String) -> F,
+) -> Result<SubmittedRetry, Error> {
+    let Some(name) = &options.start else {
+        let job = original.job.clone().unwrap_or_default();
+        return submit_resuming_if_possible(cluster, &job, options, spec, submit).await;
+    };
+    let choice = find_start_choice(start_choices(cluster, original, None).await, name)?;
+    let mut submitted = submit(choice.apply(&spec, request_id)).await?;
+    submitted.summary += &format!(", and will {}", choice.description);
+    Ok(submitted)
 }
 
 /// Whether the new job of an array can have all tasks, and inherit those that it does not repeat.
@@ -228,11 +272,18 @@ async fn submit_resuming_if_possible<F: Future<Output = Result<SubmittedRetry, E
     submit: impl Fn(String) -> F,
 ) -> Result<SubmittedRetry, Error> {
     let job_id = original_job.id;
-    let has_managed_checkpoints = JobSpec::from_json(&spec).is_ok_and(|parsed_spec| {
-        parsed_spec.checkpoint.as_ref().is_some_and(|checkpoint| checkpoint.is_managed())
-    });
+    let checkpoint = JobSpec::from_json(&spec).ok().and_then(|parsed| parsed.checkpoint.clone());
     let sets_source = options.set.iter().any(|setting| setting.starts_with("checkpoint.from="));
-    if !has_managed_checkpoints || sets_source || original_job.state() == v1::JobState::Succeeded {
+    let may_resume = !sets_source && original_job.state() != v1::JobState::Succeeded;
+    let Some(checkpoint) = checkpoint.filter(|_| may_resume) else { return submit(spec).await };
+    if !checkpoint.is_managed() {
+        if checkpoint.mode == CheckpointMode::Published && original_job.checkpoint.is_some() {
+            cluster.emit_warning(format!(
+                "the new job does not continue from job {job_id}, because each job has its own \
+                 checkpoints in {}",
+                checkpoint.dir
+            ));
+        }
         return submit(spec).await;
     }
     let mut fields: Value = serde_json::from_str(&spec).unwrap_or_default();
@@ -334,10 +385,11 @@ async fn check_no_task_was_blocked(
         tasks => format!("'{}[{}]'", job.id, format_ranges(tasks)),
     };
     let flag = if options.failed { " --failed" } else { "" };
-    let fix = format!(
+    let hint = format!(
         "`yard why {example}` shows the dependency; then: yard retry {selector}{flag} --after JOB"
     );
-    Err(Error::new(ErrorKind::Refused, message, fix))
+    let fix = "submit a copy that waits for another job";
+    Err(Error::new(ErrorKind::Refused, message, fix).with_cli_hint(hint))
 }
 
 /// Fails if the spec has values that are hidden from this user because another user owns the job.
@@ -366,10 +418,7 @@ async fn submit_retry(
     tasks: &[TaskRange],
 ) -> Result<SubmittedRetry, Error> {
     let format = v1::SpecFormat::Json.into();
-    let request_id = match request_id {
-        Some(text) => derive_request_id(text, original_job.id, &spec),
-        None => request_id_to_bytes(new_request_id()),
-    };
+    let request_id = derive_request_id(request_id, original_job.id, &spec);
     let workspace = original_job.workspace.clone();
     let request = v1::SubmitRequest {
         request_id,
@@ -421,8 +470,10 @@ async fn explain_private_code(cluster: &Cluster, job: &v1::Job, error: Error) ->
 }
 
 /// The request id of one submission of a retry, derived from the caller's unique `text`. The id
-/// also depends on the spec, because a retry may submit several jobs.
-fn derive_request_id(text: &str, original_job_id: u64, spec: &str) -> Bytes {
+/// also depends on the spec, because a retry may submit several jobs. Without a text, the id is
+/// random.
+fn derive_request_id(text: Option<&str>, original_job_id: u64, spec: &str) -> Bytes {
+    let Some(text) = text else { return request_id_to_bytes(new_request_id()) };
     let mut hasher = Sha256::default();
     hasher.update(json!([text, original_job_id, spec]).to_string().as_bytes());
     Bytes::copy_from_slice(&hasher.finish()[..size_of::<u128>()])

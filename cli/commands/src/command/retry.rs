@@ -34,6 +34,7 @@ pub(crate) async fn retry(session: &Session, args: &RetryArgs) -> Result<u8, Fai
         fields,
         set,
         trials: args.trials,
+        start: None,
     };
     let mut print_result = Ok(());
     let on_submitted = |SubmittedRetry { response, of: original_job_id, summary }| {

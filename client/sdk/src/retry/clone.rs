@@ -1,12 +1,12 @@
 //! Prepares a copy of a job, or of some of its tasks, for the user to edit. Unlike a retry, a clone
 //! is not submitted here, and its original need not have finished.
 
-use super::{RetryOptions, batch, failed_tasks, retry_spec, trials};
+use super::{RetryOptions, batch, failed_tasks, retry_spec, settings, trials};
 use super::{check_task_count_is_unused, with_explicit_isolation};
 use crate::cluster::Cluster;
 use crate::error::{Error, ErrorKind};
 use serde_json::{Map, Value, json};
-use yard_common::id::TaskRange;
+use yard_common::id::{JobId, TaskRange};
 use yard_common::limits::{SPEC_BYTES_MAX, SPEC_ENTRIES_MAX};
 use yard_common::spec::policy::After;
 use yard_common::spec::{JobFields, JobSpec};
@@ -67,7 +67,7 @@ pub async fn clone_job(
     job_id: u64,
     selection: CloneSelection,
 ) -> Result<ClonedJob, Error> {
-    let original = cluster.client.job(v1::GetJobRequest { job_id }).await?;
+    let original = settings::load_original(cluster, job_id).await?;
     let job = original.job.clone().unwrap_or_default();
     let original_spec = parse_spec(&original.spec)?;
     let Selected { spec, scope } = match selection {
@@ -102,9 +102,16 @@ pub async fn clone_job(
         ..(*spec).clone()
     };
     let spec = JobSpec::from_fields(&fields).map_err(|_| unreadable_spec_error())?;
-    let dropped_dependencies =
-        original_spec.after.jobs().filter(|_| !is_queued).map(|id| id.0).collect();
-    let spec_json = with_explicit_isolation(&spec.to_json(), &job);
+    // The coordinator has added the sources of checkpoints and batches to `after`, not the user.
+    let is_source = |id: &JobId| {
+        let checkpoint_source = original_spec.checkpoint.as_ref().and_then(|it| it.from.as_ref());
+        checkpoint_source.is_some_and(|source| source.id() == Some(*id))
+            || original_spec.batch.as_ref().is_some_and(|batch| batch.from.contains(id))
+    };
+    let dropped_jobs = original_spec.after.jobs().filter(|id| !is_queued && !is_source(id));
+    let dropped_dependencies = dropped_jobs.map(|id| id.0).collect();
+    let spec_json =
+        settings::with_copy_label(with_explicit_isolation(&spec.to_json(), &job), job_id);
     Ok(ClonedJob { original, spec_json, scope, dropped_dependencies })
 }
 
