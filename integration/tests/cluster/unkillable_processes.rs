@@ -45,7 +45,7 @@ fn unkillable_process_is_reported_and_keeps_its_resources_as_root() {
         let why = cluster.yard(&["why", &waiting_job.to_string()]).run_ok();
         why.stdout.contains("pending reason: Resources\n").then_some(why)
     });
-    let blocker_message = format!("held by job {hung_job} (1 node)\n");
+    let blocker_message = format!("nodes in use by job {hung_job} (1 node)\n");
     for expected_text in ["1 of 1 node could ever run it, 0 can now\n", &blocker_message] {
         assert!(why.stdout.contains(expected_text), "{expected_text:?} is not in {why}");
     }

@@ -37,6 +37,17 @@ pub fn display_text(constraint: &v1::Constraint, now_cluster_ms: u64) -> String 
     }
 }
 
+/// The constraints that keep a task from starting. If the task could not even start on an empty
+/// cluster, other jobs are not among them.
+pub fn causes(explanation: &v1::Explanation) -> impl Iterator<Item = &v1::Constraint> {
+    let is_unsatisfiable = explanation.reason() == v1::PendingReason::Unsatisfiable;
+    explanation.constraints.iter().filter(move |constraint| {
+        let is_about_other_jobs =
+            matches!(constraint.what, Some(Kind::HeldBy(_) | Kind::Claimed(_) | Kind::Position(_)));
+        !(is_unsatisfiable && is_about_other_jobs)
+    })
+}
+
 /// Describes a constraint in one or more lines, with times relative to `now_cluster_ms`.
 pub fn describe(constraint: &Kind, now_cluster_ms: u64) -> String {
     match constraint {
@@ -61,10 +72,13 @@ pub fn describe(constraint: &Kind, now_cluster_ms: u64) -> String {
         }
         Kind::Claimed(jobs) => JobList::from(jobs).to_string(),
         Kind::HeldBy(jobs) => JobList::from(jobs).to_string(),
-        Kind::InDoubt(v1::InDoubt { silent: unreachable, unreaped }) => format!(
-            "nodes in doubt: {unreachable} unreachable, {unreaped} with processes that may still \
-             run"
-        ),
+        Kind::InDoubt(v1::InDoubt { silent: unreachable, unreaped }) => {
+            let counts =
+                [(*unreachable, "unreachable"), (*unreaped, "with processes that may still run")];
+            let counts = counts.iter().filter(|(count, _)| *count > 0);
+            let parts: Vec<_> = counts.map(|(count, state)| format!("{count} {state}")).collect();
+            format!("nodes in doubt: {}", parts.join(", "))
+        }
         Kind::Position(v1::QueuePosition { queue, ahead: jobs_ahead }) => match jobs_ahead {
             0 => format!("the job is next in queue {queue}"),
             1 => format!("1 job is ahead of it in queue {queue}"),

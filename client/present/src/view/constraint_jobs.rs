@@ -80,7 +80,7 @@ impl From<&v1::Claims> for JobList {
 impl From<&v1::Holders> for JobList {
     fn from(occupants: &v1::Holders) -> JobList {
         JobList {
-            introduction: "held by",
+            introduction: "nodes in use by",
             visible_jobs: occupants.holders.clone(),
             hidden_jobs: occupants.hidden.unwrap_or_default(),
         }

@@ -135,7 +135,7 @@ fn pending_reason_blocks(explanation: &v1::Explanation, now: v1::Stamp) -> Vec<B
             let reason = format!("pending reason: {}", text::reason(explanation.reason));
             let to_item =
                 |constraint| sanitized_item(&constraint::display_text(constraint, now.cluster_ms));
-            let items = explanation.constraints.iter().map(to_item);
+            let items = constraint::causes(explanation).map(to_item);
             [Block::Statement(reason)].into_iter().chain(items).collect()
         }
         v1::Outlook::NotPending | v1::Outlook::Unspecified => Vec::new(),

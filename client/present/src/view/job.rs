@@ -119,10 +119,18 @@ pub fn reason_cell(job: &v1::Job, now: Option<&v1::Stamp>) -> String {
     if is_pending {
         text::reason(job.reason)
     } else {
-        // Unless a task has failed for good, the cause of a running job is an earlier attempt's.
-        let has_recovered = matches!(job.state(), v1::JobState::Preparing | v1::JobState::Running)
-            && job.counts.is_none_or(|counts| counts.failed == 0);
-        job.cause.as_ref().filter(|_| !has_recovered).map_or(NONE.into(), text::cause_code)
+        // Until a job stops, its cause is an earlier attempt's, unless a task has failed for good.
+        let is_active = matches!(
+            job.state(),
+            v1::JobState::Queued | v1::JobState::Preparing | v1::JobState::Running
+        );
+        let has_failed_tasks = job.counts.is_some_and(|counts| counts.failed > 0);
+        let is_current = |cause: &&v1::ExitCause| {
+            !is_active
+                || has_failed_tasks
+                    && !matches!(cause.fault(), v1::Fault::Request | v1::Fault::Reclaim)
+        };
+        job.cause.as_ref().filter(is_current).map_or(NONE.into(), text::cause_code)
     }
 }
 

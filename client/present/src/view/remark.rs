@@ -4,6 +4,12 @@ use yard_common::log_labels::WARNING_PREFIX;
 use yard_common::node_event::{EventKind, NodeEvent, Severity};
 use yard_proto::v1::{self, RemarkKind, RemarkTopic};
 
+/// The note about a hold that the job's owner cannot release.
+pub const HELD_BY_OPERATOR: &str = "an operator has held the job; only an operator can release it";
+/// The note about a suspension from which the job's owner cannot resume it.
+pub const SUSPENDED_BY_OPERATOR: &str =
+    "an operator has suspended the job; only an operator can resume it";
+
 /// Creates a note.
 pub fn note(text: impl Into<String>) -> v1::Remark {
     v1::Remark { kind: RemarkKind::Note.into(), text: text.into(), ..v1::Remark::default() }

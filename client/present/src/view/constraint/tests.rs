@@ -113,7 +113,7 @@ fn hidden_jobs_are_counted() {
     };
     assert_eq!(
         describe(&Kind::HeldBy(occupants), ANY_CLUSTER_MS),
-        "held by job 3 (2 nodes) and 2 other jobs that you may not see (3 nodes, 1.5 GPUs)"
+        "nodes in use by job 3 (2 nodes) and 2 other jobs that you may not see (3 nodes, 1.5 GPUs)"
     );
     let dependency = Kind::Dependency(v1::JobIds { job_ids: Vec::new(), hidden: 1 });
     assert_eq!(describe(&dependency, ANY_CLUSTER_MS), "waits for 1 job that you may not see");
@@ -160,4 +160,10 @@ fn cordoned_and_avoided_nodes_are_named() {
     assert_eq!(describe_avoided_nodes(&avoided_nodes, None), expected);
     let expected = "excludes n3: the job's tasks fail repeatedly on this node only";
     assert_eq!(describe_avoided_nodes(&avoided_nodes, Some("n3")), expected);
+}
+
+#[test]
+fn nodes_in_doubt_have_no_count_of_zero() {
+    let constraint = Kind::InDoubt(v1::InDoubt { silent: 2, unreaped: 0 });
+    assert_eq!(describe(&constraint, ANY_CLUSTER_MS), "nodes in doubt: 2 unreachable");
 }

@@ -215,7 +215,8 @@ impl Api {
         let job = &view.state.jobs[id];
         exclusive::explain_whole_nodes(&view.state, job, &mut message);
         quotas::refine_advice(&view.state, job, &mut message);
-        if let Some(note) = policies::spares_note(job, &message) {
+        let notes = [policies::spares_note(job, &message), policies::labels_note(job, &message)];
+        for note in notes.into_iter().flatten() {
             remark::append(&mut message, note);
         }
         Ok(SchedulingExplanation { explanation, message })

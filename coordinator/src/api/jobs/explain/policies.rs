@@ -97,6 +97,20 @@ pub(super) fn spares_note(job: &Job, explanation: &v1::Explanation) -> Option<v1
         .then(|| remark::note(format!("the requested nodes include spares: {spare_count}")))
 }
 
+/// A note with the job's required labels, if `explanation` counts nodes that lack one.
+pub(super) fn labels_note(job: &Job, explanation: &v1::Explanation) -> Option<v1::Remark> {
+    let lacks_label = |constraint: &v1::Constraint| {
+        let Some(ConstraintKind::Nodes(list)) = &constraint.what else { return false };
+        list.groups.iter().flat_map(|group| &group.unfit).any(|it| it.why() == v1::Unfit::Label)
+    };
+    explanation.constraints.iter().any(lacks_label).then(|| {
+        let selector = &job.compiled.shape.selector;
+        let labels = selector.labels.iter().map(|(key, value)| format!("{key}={value}"));
+        let labels: Vec<_> = labels.chain(selector.required_topology_level.clone()).collect();
+        remark::note(format!("required node labels: {}", labels.join(", ")))
+    })
+}
+
 /// The remarks about a task: its last preemption, which of the job's alternative task shapes
 /// (`any_of`) it uses, idle GPUs, reservations, its queue's rules and fair share.
 pub(super) fn policy_remarks(
@@ -187,18 +201,16 @@ fn rule_notes(state: &State, job: &Job, allocation: Option<&Allocation>) -> Vec<
         return Vec::new();
     }
     let locks = job.operator_locks.unwrap_or_default();
-    let locked_changes = [
-        (locks.hold, "held the job; only an operator can release it"),
-        (locks.suspension, "suspended the job; only an operator can resume it"),
-        (locks.priority, "lowered the job's priority; only an operator can raise it"),
-        (locks.time_limit, "lowered the job's time limit; only an operator can raise it"),
-        (locks.running_max, "lowered the job's max_running; only an operator can raise it"),
+    let lowered =
+        |name| format!("an operator has lowered the job's {name}; only an operator can raise it");
+    let lock_notes = [
+        locks.hold.map(|_| remark::HELD_BY_OPERATOR.into()),
+        locks.suspension.map(|_| remark::SUSPENDED_BY_OPERATOR.into()),
+        locks.priority.map(|_| lowered("priority")),
+        locks.time_limit.map(|_| lowered("time limit")),
+        locks.running_max.map(|_| lowered("max_running")),
     ];
-    let mut notes: Vec<String> = locked_changes
-        .iter()
-        .filter(|(lock, _)| lock.is_some())
-        .map(|(_, change)| format!("an operator has {change}"))
-        .collect();
+    let mut notes: Vec<String> = lock_notes.into_iter().flatten().collect();
     notes.extend(describe_forced_preemption(state, job.queue, job.workspace, &job.compiled));
     notes.extend(allocation.and_then(|allocation| charge_note(&allocation.quota_usage())));
     notes

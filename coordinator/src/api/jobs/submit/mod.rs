@@ -32,6 +32,7 @@ use spec_checks::{check_mount_paths, check_no_hidden_placeholder, check_outputs}
 use std::io;
 use std::sync::Arc;
 use unknown_names::UnknownNameCollector;
+use yard_common::ErrorCode;
 use yard_common::gpu::GpuQuantity;
 use yard_common::id::{JobId, PoolId, PrincipalId, QueueId, RequestId, WorkspaceId};
 use yard_common::spec::each::Each;
@@ -461,6 +462,7 @@ impl Api {
         )?;
         let spec = spec_with_image.as_ref().unwrap_or(spec);
         spec_checks::check_checkpoint_paths(spec)?;
+        check_dependencies_exist(state, workspace, spec)?;
         crate::api::volumes::check_job_volumes(state, workspace, spec)?;
         let owner_secrets =
             secret_binding::bind(state, (owner, workspace), spec, &parsed.submitted_secrets)?;
@@ -577,6 +579,18 @@ fn resolve_workspace_queue_and_pool(
         return Err(Refusal::invalid("spec", "the workspace, queue or pool does not exist"));
     };
     Ok((workspace, queue, pool))
+}
+
+/// `State::apply` checks this too, but its rejection names no field.
+fn check_dependencies_exist(
+    state: &State,
+    workspace: WorkspaceId,
+    spec: &JobSpec,
+) -> Result<(), Refusal> {
+    let is_missing = |id: &JobId| state.jobs.get(*id).is_none_or(|job| job.workspace != workspace);
+    let Some(id) = spec.after.jobs().find(is_missing) else { return Ok(()) };
+    let problem = format!("job {id} does not exist in this workspace");
+    Err(Refusal::about_field(tonic::Code::NotFound, ErrorCode::NotFound, "after", &problem))
 }
 
 /// Refuses a `strict` job in a cluster with one coordinator, since any restart of that coordinator
