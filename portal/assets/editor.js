@@ -22,6 +22,7 @@
 
   // Only a successful submission redirects from the editor to a job's page.
   function removeSubmittedDraft() {
+    if (byId("resend")) return;
     const key = sessionStorage.getItem(SUBMITTED_KEY);
     sessionStorage.removeItem(SUBMITTED_KEY);
     const wasRedirected = performance.getEntriesByType("navigation")[0]?.redirectCount > 0;
@@ -71,6 +72,7 @@
     if (values.mode !== mode) return location.replace(urlOfTab(values.mode));
     for (const control of form.querySelectorAll("input, textarea")) {
       if (control.type === "checkbox") control.checked = control.name in values;
+      else if (control.type === "radio") control.checked = control.value === values[control.name];
       else control.value = values[control.name] ?? "";
       const section = control.closest("details");
       if (section && control.value) section.open = true;
@@ -87,6 +89,7 @@
   async function fetchProblems(signal) {
     const body = new URLSearchParams(new FormData(form));
     body.set("action", "lint");
+    body.delete("request_id");
     const response = await fetch(editorUrl, { method: "POST", body, signal });
     if (response.ok) return response.text();
     throw new Error(response.status === 401 ? "you are signed out" : `status ${response.status}`);

@@ -52,6 +52,7 @@
     }
     if (old.nodeName === "DETAILS") next.open = old.open;
     if (old.id === "filters") return !edited.has(old) && !old.contains(document.activeElement);
+    if (old.matches?.("form:not(dialog > *):has(.problem)")) return false;
     if (old.id === "log" && document.body.classList.contains("reading")) return false;
     return !(old.nodeName === "DIALOG" && old.open) && !old.isEqualNode(next);
   }

@@ -49,12 +49,14 @@
     byId("compare-hint").hidden = canCompare;
   }
 
-  function fillSelectionDialog(dialog) {
-    const labels = [...selection.values()].map((row) => row.label);
+  function fillSelectionDialog(dialog, operation) {
+    const rows = [...selection].filter(([, row]) => row.operations.includes(operation));
+    const labels = rows.map(([, row]) => row.label);
     const omitted = labels.splice(LABELS_SHOWN_MAX);
     if (omitted.length > 0) labels.push(`and ${omitted.length} more`);
-    dialog.querySelector(".selected-labels").textContent = labels.join(", ");
-    dialog.querySelector("[name=jobs]").value = [...selection.keys()].join(",");
+    const scope = rows.length < selection.size ? "Applies only to " : "";
+    dialog.querySelector(".selected-labels").textContent = scope + labels.join(", ");
+    dialog.querySelector("[name=jobs]").value = rows.map(([selector]) => selector).join(",");
   }
 
   function fillTaskDialog(dialog, task) {
@@ -73,7 +75,7 @@
     if (target.matches(".pager a")) {
       sessionStorage.setItem(STORAGE_KEY, JSON.stringify([...selection]));
     }
-    if (opens && operation) fillSelectionDialog(byId(opens));
+    if (opens && operation) fillSelectionDialog(byId(opens), operation);
     if (opens && task) fillTaskDialog(byId(opens), task);
     if (target.id === "clear-selection") {
       selection.clear();

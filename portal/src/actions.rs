@@ -90,19 +90,13 @@ async fn require_task(caller: &AuthenticatedUser, job_id: u64, task: u32) -> Res
     Ok(())
 }
 
+/// Deletes a job with its logs and stored outputs, as `yard rm` does. Adds a warning about files
+/// that remain.
 pub(crate) async fn delete_job(
     caller: AuthenticatedUser,
     job_id: u64,
     _: NoParameters,
 ) -> Result<Outcome> {
-    delete_finished_job(&caller, job_id).await?;
-    let outcome = success_outcome(&caller, format!("job {job_id} deleted"));
-    Ok(Outcome { next_page_url: Some("jobs".into()), ..outcome })
-}
-
-/// Deletes a job with its logs and stored outputs, as `yard rm` does. Adds a warning about files
-/// that remain.
-pub(crate) async fn delete_finished_job(caller: &AuthenticatedUser, job_id: u64) -> Result<()> {
     let details = caller.client.job(v1::GetJobRequest { job_id }).await?;
     let job = details.job.unwrap_or_default();
     if !state::has_ended(&job) {
@@ -113,7 +107,8 @@ pub(crate) async fn delete_finished_job(caller: &AuthenticatedUser, job_id: u64)
     let response = caller.client.remove_job(request).await?;
     let notes = JobToRemove::new(&job, &details.spec).remaining_file_notes(&response);
     caller.add_warnings(notes.iter().map(|note| format!("job {job_id}: {note}")));
-    Ok(())
+    let outcome = success_outcome(&caller, format!("job {job_id} deleted"));
+    Ok(Outcome { next_page_url: Some("jobs".into()), ..outcome })
 }
 
 pub(crate) async fn hold_job(
@@ -163,6 +158,9 @@ pub(crate) struct RerunBody {
     memory: Option<String>,
     /// A new time limit per attempt, such as `12h`.
     time_limit: Option<String>,
+    /// `continue` from the job's newest checkpoint, start from the `source` of its
+    /// `checkpoint.from`, or start `over`. By default, as in `yard retry`.
+    start: Option<String>,
     /// Any unique text. Repeating a request with the same `request_id` returns the same jobs.
     request_id: Option<String>,
 }
@@ -176,6 +174,7 @@ pub(crate) async fn rerun_job(
     let options = RetryOptions {
         job: job_id.to_string(),
         failed: body.only_failed,
+        start: body.start,
         fields: JobFields {
             memory: body.memory,
             time_limit: body.time_limit,
@@ -183,7 +182,7 @@ pub(crate) async fn rerun_job(
         },
         ..Default::default()
     };
-    let request_id = body.request_id.as_deref();
+    let request_id = body.request_id.as_deref().or(caller.request_id.as_deref());
     let add_job = |new_job| new_jobs.push(new_job);
     let result = retry::retry_with_request_id(&caller, &options, request_id, add_job).await;
     match result {
@@ -212,8 +211,9 @@ pub(crate) async fn drain_node(
     DrainBody { reason, deadline }: DrainBody,
 ) -> Result<Outcome> {
     let parse_duration_ms = |text: &str| {
-        let invalid_deadline =
-            |fix: String| WebError::invalid(format!("invalid deadline {text:?}"), &fix);
+        let invalid_deadline = |fix: String| {
+            WebError::invalid(format!("invalid deadline {text:?}"), &fix).in_field("deadline")
+        };
         text.parse().map(DurationMs::ms).map_err(invalid_deadline)
     };
     let deadline_ms = deadline.as_deref().map(parse_duration_ms).transpose()?;
@@ -275,7 +275,9 @@ pub(crate) async fn resize_pool(
     if min > max {
         let message =
             format!("cannot resize pool {pool}: the minimum of {min} exceeds the maximum of {max}");
-        return Err(WebError::invalid(message, "lower the minimum, or raise the maximum"));
+        return Err(
+            WebError::invalid(message, "lower the minimum, or raise the maximum").in_field("min")
+        );
     }
     let response = caller.client.pool(v1::GetPoolRequest { pool: pool.clone() }).await?;
     let managed = response.pool.and_then(|pool| pool.managed).unwrap_or_default();

@@ -4,6 +4,7 @@
 use crate::actions::{Outcome, success_outcome};
 use crate::app::AuthenticatedUser;
 use crate::error::{Result, WebError};
+use crate::submit::derive_request_id;
 use schemars::JsonSchema;
 use serde::Deserialize;
 use yard_common::Diagnostic;
@@ -32,20 +33,23 @@ pub(crate) async fn set_job(
 ) -> Result<Outcome> {
     if time_limit.is_none() && priority.is_none() && max_running.is_none() {
         let message = format!("cannot change job {job_id}: no setting was given");
-        return Err(WebError::invalid(message, "give time_limit, priority or max_running"));
+        return Err(WebError::invalid(message, "give a new value for at least one"));
     }
+    let request_id = caller.request_id.as_ref().map(|text| format!("{text} {job_id}"));
+    let request_id = derive_request_id(request_id);
     let mut request =
         v1::AdjustRequest { job_id, priority, running_max: max_running, ..Default::default() };
     if let Some(time_limit) = time_limit {
         let job = caller.client.job(v1::GetJobRequest { job_id }).await?.job.unwrap_or_default();
+        let limit_ms = resolve_time_limit_ms("time_limit", time_limit.trim(), job.time_limit_ms);
         request.time_limit_ms =
-            Some(resolve_time_limit_ms("time_limit", time_limit.trim(), job.time_limit_ms)?);
+            Some(limit_ms.map_err(|error| WebError::from(error).in_field("time_limit"))?);
     }
     let response = if force {
-        let request = v1::ForceAdjustRequest { adjustment: Some(request), ..Default::default() };
+        let request = v1::ForceAdjustRequest { request_id, adjustment: Some(request) };
         caller.client.call(request).await?
     } else {
-        caller.client.adjust(request).await?
+        caller.client.adjust(v1::AdjustRequest { request_id, ..request }).await?
     };
     caller.add_warnings(response.warnings.iter().map(|it| Diagnostic::from(it).summary()));
     let changes =

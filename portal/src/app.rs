@@ -3,6 +3,7 @@
 use crate::coordinator_check::CoordinatorCheck;
 use crate::dev_providers::DevProviders;
 use crate::error::{Result, WebError};
+use crate::form_answers::SubmissionId;
 use crate::oidc::OidcClient;
 use crate::sessions::{Session, SessionSecret, Sessions, sha256};
 use crate::site::{self, Site};
@@ -135,6 +136,7 @@ impl MultiUserPortal {
 
 /// The authenticated user who views a page or calls the REST API, whatever their role, with a
 /// connection that uses their certificate.
+#[derive(Clone)]
 pub(crate) struct AuthenticatedUser {
     cluster: Cluster,
     pub(crate) app: Arc<App>,
@@ -145,6 +147,9 @@ pub(crate) struct AuthenticatedUser {
     /// If the request is an open page's poll for an update, the hash of that page's content; see
     /// [`PAGE_VERSION_HEADER`].
     pub(crate) page_version: Option<String>,
+    /// For a posted form, the text from which the ids of its requests to the cluster are derived.
+    /// With it, a form whose first result was lost can be sent again.
+    pub(crate) request_id: Option<String>,
     warnings: Arc<Mutex<BTreeSet<String>>>,
 }
 
@@ -229,6 +234,7 @@ impl FromRequestParts<Arc<App>> for AuthenticatedUser {
             user,
             relative_url: parts.uri.to_string().trim_start_matches('/').into(),
             page_version: site::header(&parts.headers, PAGE_VERSION_HEADER).map(String::from),
+            request_id: parts.extensions.get().map(|SubmissionId(id)| id.clone()),
             warnings,
         })
     }

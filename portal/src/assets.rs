@@ -57,6 +57,7 @@ static ASSETS: [Asset; 3] = [
             "charts.js",
             "completion.js",
             "editor.js",
+            "forms.js",
             "job.js",
             "tables.js",
             "portal.js"

@@ -20,7 +20,7 @@ use yard_common::spec::confidential::HIDDEN;
 use yard_common::spec::tree::Node;
 use yard_present::{text, view};
 use yard_proto::v1::{self, Role};
-use yard_sdk::retry::{self, CloneScope, CloneSelection, ClonedJob};
+use yard_sdk::retry::{self, CloneScope, CloneSelection, ClonedJob, StartChoice};
 
 /// The most tasks, parameters or jobs that a note lists.
 const LISTED_ITEMS_MAX: usize = 12;
@@ -71,6 +71,8 @@ pub(crate) struct EditableClone {
     pub(crate) is_function: bool,
     /// The first note says which part of the original runs again.
     pub(crate) notes: Vec<String>,
+    /// Where the clone can start; the first is the default.
+    pub(crate) start_choices: Vec<StartChoice>,
 }
 
 /// Clones a job, and adds a warning for each part that cannot be kept.
@@ -107,7 +109,8 @@ pub(crate) async fn load(
     let notes = comparison.notes(selection);
     let has_unfinished_work = outcomes::describe_unfinished(&cloned.original).is_some();
     let is_function = FunctionJob::of(&cloned.spec_json).is_some();
-    Ok(EditableClone { original, job_file, has_unfinished_work, is_function, notes })
+    let start_choices = retry::start_choices(user, &cloned.original, query.task).await;
+    Ok(EditableClone { original, job_file, has_unfinished_work, is_function, notes, start_choices })
 }
 
 pub(crate) async fn get(
@@ -115,7 +118,13 @@ pub(crate) async fn get(
     job_id: u64,
     query: CloneQuery,
 ) -> Result<JobClone> {
-    let EditableClone { job_file, notes, .. } = load(&user, job_id, query).await?;
+    let EditableClone { mut job_file, mut notes, start_choices, .. } =
+        load(&user, job_id, query).await?;
+    let has_source = job_file::get_mut(&mut job_file, &["checkpoint", "from"]).is_some();
+    let start = start_choices.iter().find(|choice| {
+        if has_source { choice.name == "source" } else { choice.checkpoint_fields(None).is_empty() }
+    });
+    notes.extend(start.map(|start| format!("The new job will {}.", start.description)));
     Ok(JobClone { spec: job_file::to_yaml(&job_file), notes, warnings: user.warnings() })
 }
 
@@ -131,8 +140,8 @@ pub(crate) async fn submit(
     let spec = JobFile::Text(job_file::to_yaml(&clone.job_file));
     // An empty workspace does not override the one in the job file.
     let workspace = String::new();
-    submit::submit(&user, Submission { spec, workspace, dry_run, request_id, clone: Some(job_id) })
-        .await
+    let (clone, start) = (Some(job_id), None);
+    submit::submit(&user, Submission { spec, workspace, dry_run, request_id, clone, start }).await
 }
 
 /// Warns of inputs that are outputs of archived jobs. Only the first [`LISTED_ITEMS_MAX`] inputs
@@ -222,14 +231,6 @@ impl Comparison<'_> {
                 "`after` is removed, because job {id} has already waited for {jobs}."
             ));
         }
-        let checkpoint = self.spec.checkpoint.as_ref().filter(|_| self.spec.search.is_none());
-        notes.extend(checkpoint.map(|checkpoint| {
-            if checkpoint.is_managed() {
-                format!("To continue from a checkpoint of job {id}, set `checkpoint.from: {id}`.")
-            } else {
-                format!("The new job also uses the checkpoints in `{}`.", checkpoint.dir)
-            }
-        }));
         notes
     }
 

@@ -11,6 +11,9 @@ use yard_common::ErrorCode;
 use yard_common::diagnostic::{Diagnostic, ErrorKind};
 use yard_proto::convert::error::AFTER_KEY_FIELD;
 
+/// The start of the message about a request that cannot be parsed.
+pub(crate) const INVALID_REQUEST: &str = "invalid request: ";
+
 pub(crate) type Result<T> = std::result::Result<T, WebError>;
 
 /// Why a request failed.
@@ -27,6 +30,9 @@ pub(crate) struct WebError {
     pub(crate) fix: String,
     /// For an invalid job, each problem with its field.
     pub(crate) problems: Vec<Problem>,
+    /// The field whose value was refused; empty if there is none, or if `problems` names it.
+    #[serde(skip)]
+    pub(crate) field: String,
 }
 
 /// A problem of a job file.
@@ -56,6 +62,7 @@ impl WebError {
             message: message.into(),
             fix: fix.into(),
             problems: Vec::new(),
+            field: String::new(),
         }
     }
 
@@ -84,6 +91,27 @@ impl WebError {
 
     pub(crate) fn unauthenticated(message: impl Into<String>, fix: &str) -> WebError {
         WebError::new(StatusCode::UNAUTHORIZED, message, fix)
+    }
+
+    pub(crate) fn in_field(self, field: impl Into<String>) -> WebError {
+        WebError { field: field.into(), ..self }
+    }
+
+    /// The message without the name of [`Self::field`], for a place that shows the field's label.
+    pub(crate) fn message_without_field(&self) -> &str {
+        let message = self.message.strip_prefix(INVALID_REQUEST).unwrap_or(&self.message);
+        let message = message.strip_prefix("invalid ").unwrap_or(message);
+        let rest = message.strip_prefix(&self.field).filter(|_| !self.field.is_empty());
+        rest.and_then(|rest| Some(rest.split_once(": ")?.1)).unwrap_or(&self.message)
+    }
+
+    /// The field that a form marks, and the text that it shows there.
+    pub(crate) fn field_and_text(&self) -> (&str, String) {
+        let (field, message) = match self.problems.first() {
+            Some(problem) => (&problem.field, problem.message.as_str()),
+            None => (&self.field, self.message_without_field()),
+        };
+        (field, WebError::invalid(message, &self.fix).message_with_fix())
     }
 
     /// The message and the fix, on one line.
@@ -147,7 +175,7 @@ impl From<Diagnostic> for WebError {
             ErrorKind::Unreachable => StatusCode::SERVICE_UNAVAILABLE,
             ErrorKind::Local => StatusCode::INTERNAL_SERVER_ERROR,
         };
-        WebError { code, ..WebError::new(status, message, &fix) }
+        WebError { code, field, ..WebError::new(status, message, &fix) }
     }
 }
 

@@ -1,6 +1,6 @@
 //! Parses query strings, forms and JSON bodies, with errors that name the field. Also builds URLs.
 
-use crate::error::{Result, WebError};
+use crate::error::{INVALID_REQUEST, Result, WebError};
 use axum::extract::FromRequestParts;
 use axum::http::request::Parts;
 use serde::de::{DeserializeOwned, Deserializer};
@@ -37,8 +37,10 @@ pub(crate) fn parse_json<T: DeserializeOwned>(bytes: &[u8]) -> Result<T> {
 fn deserialize_with_field_path<'a, T: DeserializeOwned>(
     deserializer: impl Deserializer<'a>,
 ) -> Result<T> {
-    serde_path_to_error::deserialize(deserializer)
-        .map_err(|error| WebError::invalid(format!("invalid request: {error}"), /* fix */ ""))
+    serde_path_to_error::deserialize(deserializer).map_err(|error| {
+        let message = format!("{INVALID_REQUEST}{error}");
+        WebError::invalid(message, /* fix */ "").in_field(error.path().to_string())
+    })
 }
 
 /// Returns `url` with the query parameters in `changes` added or replaced. An empty value removes a

@@ -7,6 +7,7 @@
 //! - `dev_providers`: how `yard ui` starts the providers of a `yard dev` cluster
 //! - `server`, `tls`: incoming connections; `outbound`: outgoing HTTP requests
 //! - `routes`: the router, and the checks of every request; `site`: hosts, origins and cookies
+//! - `forms`, `form_answers`: run each posted form once, and keep its input after an error
 //! - `input`, `error`: request parameters, and errors with their HTTP status
 //! - `app`, `sessions`: the user of a request; `sign_in`, `oidc`: signing in with a browser;
 //!   `device`: the OAuth device flow of `yard login`
@@ -40,6 +41,8 @@ pub mod device;
 mod error;
 mod file_part;
 mod files;
+mod form_answers;
+mod forms;
 mod html;
 mod input;
 mod item_results;

@@ -3,12 +3,14 @@
 
 use crate::app::{App, Mode, PAGE_VERSION_HEADER};
 use crate::error::{Result, WebError};
+use crate::forms::PostedForm;
 use crate::html::layout;
+use crate::sessions::SessionSecret;
 use crate::{api, assets, pages, sign_in, site};
 use axum::Router;
 use axum::extract::{DefaultBodyLimit, Request, State};
 use axum::http::header::{ALLOW, CONTENT_RANGE, WWW_AUTHENTICATE};
-use axum::http::{HeaderMap, HeaderValue, StatusCode};
+use axum::http::{HeaderMap, HeaderValue, Method, StatusCode};
 use axum::middleware::{Next, from_fn_with_state};
 use axum::response::Response;
 use axum::routing::get;
@@ -37,13 +39,15 @@ const DEFAULT_HEADERS: [(&str, &str); 6] = [
 pub(crate) fn router(app: Arc<App>) -> Router {
     let routes = pages::routes()
         .merge(api::routes())
-        .layer(DefaultBodyLimit::max(BODY_BYTES_MAX))
         .merge(sign_in::routes())
         .route("/assets/{version}/{name}", get(assets::serve))
         .route("/healthz", get("ok\n"))
         .with_state(Arc::clone(&app));
     // The outer router lets `handle_request` remove the path prefix before a route is chosen.
-    Router::new().fallback_service(routes).layer(from_fn_with_state(app, handle_request))
+    Router::new()
+        .fallback_service(routes)
+        .layer(from_fn_with_state(app, handle_request))
+        .layer(DefaultBodyLimit::max(BODY_BYTES_MAX))
 }
 
 /// The middleware around every route. Renders errors as JSON or as a page, and adds the headers.
@@ -57,18 +61,23 @@ async fn handle_request(State(app): State<Arc<App>>, request: Request, next: Nex
     let url_after_sign_in = sign_in::destination(request.method(), &relative_url);
     let session = app.session_cookie(request.headers()).filter(|_| !should_send_json);
     let session = session.and_then(|secret| app.sessions.get_and_touch(secret));
+    let mut form = posted_form(&app, &relative_url, &request);
     // An error response is replaced by a rendered one below, which must keep the headers that
     // explain the error.
     let mut kept_headers = Vec::new();
-    let result =
-        check_and_route(&app, &relative_url, request, next).await.and_then(|mut response| {
+    let result = check_and_route(&app, &relative_url, form.as_mut(), request, next).await.and_then(
+        |mut response| {
             for name in [ALLOW, CONTENT_RANGE] {
                 kept_headers
                     .extend(response.headers_mut().remove(&name).map(|value| (name, value)));
             }
             take_error(&mut response).map_or(Ok(response), Err)
-        });
+        },
+    );
     let mut response = result.unwrap_or_else(|error| {
+        if let Some(response) = form.and_then(|form| form.error_response(&app.site, &error)) {
+            return response;
+        }
         let mut response = match error.status {
             _ if should_send_json => api::json_response(&error),
             StatusCode::UNAUTHORIZED => {
@@ -93,11 +102,25 @@ async fn handle_request(State(app): State<Arc<App>>, request: Request, next: Nex
     response
 }
 
+/// `None` unless a signed-in user is posting a form. Signing in and out has its own rules.
+fn posted_form(app: &App, relative_url: &str, request: &Request) -> Option<PostedForm> {
+    let is_exempt =
+        ["api/", "auth/", "login", "logout"].iter().any(|it| relative_url.starts_with(it));
+    if request.method() != Method::POST || is_exempt {
+        return None;
+    }
+    let headers = request.headers();
+    let bearer = site::bearer_token(headers).map(SessionSecret::Bearer);
+    let session = app.sessions.get_and_touch(bearer.or(app.session_cookie(headers))?)?;
+    Some(PostedForm::new(session, relative_url, headers))
+}
+
 /// Checks the host, the size and the origin. Then passes the request to its route, without the path
 /// prefix and with a timeout. In local mode (`yard ui`), a `?token=` URL signs the user in instead.
 async fn check_and_route(
     app: &App,
     relative_url: &str,
+    form: Option<&mut PostedForm>,
     mut request: Request,
     next: Next,
 ) -> Result<Response> {
@@ -138,7 +161,13 @@ async fn check_and_route(
         format!("/{relative_url}").parse().map_err(|_| WebError::invalid("invalid address", ""))?;
     let message = "the cluster did not answer in time";
     let timeout_error = |_| WebError::new(StatusCode::GATEWAY_TIMEOUT, message, "try again");
-    tokio::time::timeout(RESPONSE_TIMEOUT, next.run(request)).await.map_err(timeout_error)
+    let response = async {
+        match form {
+            Some(form) => form.submit(request, next).await,
+            None => Ok(next.run(request).await),
+        }
+    };
+    tokio::time::timeout(RESPONSE_TIMEOUT, response).await.map_err(timeout_error)?
 }
 
 /// Refuses a request that announces too large a body. The server sends `100 Continue` only when the

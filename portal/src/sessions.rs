@@ -1,6 +1,7 @@
 //! The sessions of signed-in browsers and API clients. Each session has a certificate and a private
 //! key for its user; the key exists only in memory.
 
+use crate::form_answers::FormAnswers;
 use crate::row_details::RowDetails;
 use crate::wait_reasons::WaitReasonCache;
 use data_encoding::BASE64URL_NOPAD;
@@ -24,6 +25,7 @@ pub(crate) struct Session {
     /// Why the queued jobs on this user's pages are waiting.
     pub(crate) reason_cache: Arc<WaitReasonCache>,
     pub(crate) row_details: RowDetails,
+    pub(crate) form_answers: FormAnswers,
     /// Messages about the last action, each with its display style. The next page shows them once.
     pub(crate) flash_messages: Mutex<Vec<(Tone, String)>>,
 }
@@ -36,6 +38,7 @@ impl Session {
             expires_wall_ms,
             reason_cache: Arc::default(),
             row_details: RowDetails::default(),
+            form_answers: FormAnswers::default(),
             flash_messages: Mutex::default(),
         })
     }

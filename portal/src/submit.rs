@@ -7,16 +7,17 @@ use crate::app::AuthenticatedUser;
 use crate::error::{Problem, Result, WebError};
 use crate::job_file::{self, schema};
 use crate::sessions::sha256;
+use bytes::Bytes;
 use schemars::JsonSchema;
 use serde::Deserialize;
-use serde_json::{Map, Value};
-use yard_client::ClientError;
+use serde_json::{Map, Value, json};
 use yard_common::spec::confidential::HIDDEN;
 use yard_common::spec::run::InheritEnv;
 use yard_common::spec::{Draft, JobSpec};
 use yard_common::{Diagnostic, ErrorCode};
 use yard_present::view;
 use yard_proto::v1;
+use yard_sdk::retry::StartChoice;
 
 const REQUEST_ID_BYTES: usize = 16;
 
@@ -36,6 +37,9 @@ pub(crate) struct Submission {
     pub(crate) request_id: Option<String>,
     /// The id of the job that provides the uploaded `code`, and the variables that are `***`.
     pub(crate) clone: Option<u64>,
+    /// Where a clone starts, if the user has chosen that outside the job file.
+    #[serde(skip)]
+    pub(crate) start: Option<StartChoice>,
 }
 
 #[derive(Deserialize, JsonSchema)]
@@ -57,13 +61,12 @@ impl JobFile {
 
 /// Validates a job, and submits it as `user`.
 pub(crate) async fn submit(user: &AuthenticatedUser, submission: Submission) -> Result<Outcome> {
-    let Submission { spec: job_file, workspace, dry_run, request_id, clone } = submission;
+    let Submission { spec: job_file, workspace, dry_run, request_id, clone, start } = submission;
     let text = job_file.into_text();
     let spec = validate(&text, clone.is_some())?;
-    let request_id =
-        request_id.map(|text| sha256(text)[..REQUEST_ID_BYTES].to_vec()).unwrap_or_default().into();
+    let checkpoint_fields = start.as_ref().map(|it| it.checkpoint_fields(request_id.as_deref()));
     let mut request = v1::SubmitRequest {
-        request_id,
+        request_id: derive_request_id(request_id),
         workspace,
         spec: text.clone(),
         dry_run,
@@ -74,21 +77,33 @@ pub(crate) async fn submit(user: &AuthenticatedUser, submission: Submission) -> 
         add_inherited_parts(&mut request, &spec, original)
             .map_err(|error| add_line_numbers(error, &text))?;
     }
+    if let Some(fields) = checkpoint_fields.filter(|fields| !fields.is_empty()) {
+        let mut root = job_file::parse(&request.spec)?;
+        job_file::merge(&mut root, job_file::parse(&json!({ "checkpoint": fields }).to_string())?);
+        request.spec = job_file::to_yaml(&root);
+    }
+    let is_rewritten = request.spec != text;
     let response = user.client.call(request).await.map_err(|error| {
-        let field = match &error {
-            ClientError::Refused(refusal) => refusal.field.clone(),
-            _ => String::new(),
-        };
-        add_line_numbers(with_field_problem(error.into(), &field), &text)
+        let mut error = with_field_problem(error.into());
+        if is_rewritten {
+            error.problems.iter_mut().for_each(|problem| problem.line = 0);
+        }
+        add_line_numbers(error, &text)
     })?;
+    let start = start.map_or(String::new(), |start| format!(", and will {}", start.description));
     user.add_warnings(view::price::notes(&response.prices));
     user.add_warnings(response.warnings.iter().map(|it| Diagnostic::from(it).summary()));
     if dry_run {
-        return Ok(success_outcome(user, "the job is valid; it was not submitted".into()));
+        return Ok(success_outcome(user, format!("the job is valid{start}; it was not submitted")));
     }
     let origin = clone.map_or(String::new(), |job_id| format!(" as a clone of job {job_id}"));
-    let message = format!("job {} submitted{origin}", response.job_id);
+    let message = format!("job {} submitted{origin}{start}", response.job_id);
     Ok(Outcome { job_ids: vec![response.job_id], ..success_outcome(user, message) })
+}
+
+/// The request id for any unique text. Without a text, it is empty, and the client generates one.
+pub(crate) fn derive_request_id(text: Option<String>) -> Bytes {
+    text.map(|text| sha256(text)[..REQUEST_ID_BYTES].to_vec()).unwrap_or_default().into()
 }
 
 /// Checks a job file without the cluster. Only a clone may have `code`.
@@ -184,25 +199,23 @@ fn unavailable_code_problem() -> Problem {
     Problem::new(ErrorCode::CodeMissing, "code", message, fix)
 }
 
-/// If a coordinator has refused one `field` of a job, adds a problem for that field to the error.
+/// If a coordinator has refused one field of a job, adds a problem for that field to the error.
 /// An error about missing code is replaced by a problem for the field `code`.
-fn with_field_problem(error: WebError, field: &str) -> WebError {
+fn with_field_problem(error: WebError) -> WebError {
     if error.code == Some(ErrorCode::CodeMissing.to_string()) {
         return WebError {
             status: error.status,
             ..WebError::invalid_job(vec![unavailable_code_problem()])
         };
     }
-    let top_level_field = field.split(['.', '[']).next().unwrap_or_default();
+    let top_level_field = error.field.split(['.', '[']).next().unwrap_or_default();
     if !error.problems.is_empty() || !schema::is_field(top_level_field) {
         return error;
     }
-    // A problem shows its field separately, so its message must not repeat it.
-    let message = error.message.strip_prefix(&format!("{field}: ")).unwrap_or(&error.message);
     let problem = Problem {
         code: error.code.clone().unwrap_or_default(),
-        field: field.into(),
-        message: message.into(),
+        field: error.field.clone(),
+        message: error.message_without_field().into(),
         fix: error.fix.clone(),
         ..Problem::default()
     };
@@ -237,8 +250,9 @@ mod tests {
 
     #[test]
     fn a_refused_field_of_the_job_becomes_a_problem() {
-        let problems = |status, message: &str, field| -> Vec<String> {
-            let problems = with_field_problem(WebError::new(status, message, ""), field).problems;
+        let problems = |status, message: &str, field: &str| -> Vec<String> {
+            let problems =
+                with_field_problem(WebError::new(status, message, "").in_field(field)).problems;
             problems
                 .iter()
                 .map(|problem| format!("{}|{}", problem.field, problem.message))

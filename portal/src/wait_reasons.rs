@@ -115,7 +115,7 @@ pub(crate) fn reason_label(reason: v1::PendingReason) -> &'static str {
         Reason::NotBefore => "Waiting for its start time",
         Reason::Backoff => "Waiting to retry",
         Reason::ArrayThrottle => "At its limit of running tasks",
-        Reason::NodesInDoubt => "Nodes not released yet",
+        Reason::NodesInDoubt => "Nodes unreachable or not released",
         Reason::PlannedDrain => "Nodes due to be drained",
         Reason::Unsatisfiable => "Does not fit the cluster",
     }
@@ -127,9 +127,8 @@ async fn fetch_reason(client: &Client, job: &v1::Job) -> Option<WaitReason> {
     let explanation = response.explanation?;
     let now_cluster_ms = response.now?.cluster_ms;
     let kind = (explanation.outlook() == v1::Outlook::Waits).then(|| explanation.reason());
-    let detail = explanation
-        .constraints
-        .first()
+    let detail = view::constraint::causes(&explanation)
+        .next()
         .map(|constraint| one_line_detail(constraint, explanation.reason(), now_cluster_ms));
     Some(WaitReason {
         kind,

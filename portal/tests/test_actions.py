@@ -76,8 +76,11 @@ def test_drain_and_resize(page):
     setup = f"--setup-command 'until [ -e {Path.home()}/ready ]; do sleep .1; done'"
     yard(f"pool create growing --provider local --shape 1cpu-512mb --max 1 {setup}")
     page.goto("pools/growing")
-    act(page, "Resize", Minimum="3", Maximum="2")
-    expect(page.locator("#status .bad:visible")).to_contain_text("min")
+    page.get_by_role("button", name="Resize").click()
+    page.get_by_label("Minimum").fill("3")
+    page.keyboard.press("Enter")
+    expect(page.get_by_role("alert")).to_contain_text("Minimum VMs: ")
+    page.keyboard.press("Escape")
     act(page, "Resize", Minimum="2", Maximum="2")
     expect(page.locator("main")).to_contain_text("Pending VMs2")
     Path("ready").touch()

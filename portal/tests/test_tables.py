@@ -60,7 +60,8 @@ def test_a_selection_survives_updates_and_each_failure_is_named(page, unfinished
     page.goto("jobs?q=selectable&state=queued")
     page.get_by_label("Select all rows").check()
     toolbar = page.get_by_role("group", name="Selection")
-    expect(toolbar.get_by_role("button")).to_have_text(["Release", "Cancel", "Clear"])
+    buttons = ["Change", "Release", "Suspend", "Cancel", "Clear"]
+    expect(toolbar.get_by_role("button")).to_have_text(buttons)
     compare_link = toolbar.get_by_role("link", name="Compare")
     expect(compare_link).to_have_attribute("href", f"compare?run={second}&run={first}")
     unfinished_jobs.append(submit("selectable", "true", hold=True))

@@ -24,7 +24,6 @@ use serde::de::DeserializeOwned;
 use serde_json::json;
 use std::sync::Arc;
 use yard_present::json::to_value;
-use yard_present::output::Tone;
 
 const PATH_PREFIX: &str = "/api/v1";
 
@@ -173,17 +172,9 @@ impl ApiBuilder {
             let session = Arc::clone(&user.session);
             let (object_url, _action) = user.relative_url.rsplit_once('/').unwrap_or_default();
             let object_url = object_url.to_string();
-            let result = async { operation(user, id, input::parse_form(&body)?).await }.await;
-            match result {
-                Ok(outcome) => {
-                    let next_page_url = outcome.flash_and_get_next_page_url(&session);
-                    app.site.redirect(&next_page_url.unwrap_or(object_url))
-                }
-                Err(error) => {
-                    *session.flash_messages.lock() = vec![(Tone::Bad, error.message_with_fix())];
-                    app.site.redirect(&object_url)
-                }
-            }
+            let outcome = operation(user, id, input::parse_form(&body)?).await?;
+            let next_page_url = outcome.flash_and_get_next_page_url(&session);
+            Result::Ok(app.site.redirect(&next_page_url.unwrap_or(object_url)))
         };
         self.add_route(path, post(handler));
     }

@@ -1,10 +1,11 @@
 //! The layout that all pages share, and the response when an open page polls for an update.
 
-use super::{banner, navigation, with_inline_code};
+use super::{banner, hidden_input, navigation, with_inline_code};
 use crate::app::{AuthenticatedUser, PAGE_VERSION_HEADER};
 use crate::assets;
 use crate::error::WebError;
-use crate::sessions::sha256;
+use crate::form_answers::{CONFIDENTIAL_FIELD, REQUEST_ID_FIELD};
+use crate::sessions::{new_secret, sha256};
 use crate::site::Site;
 use axum::http::StatusCode;
 use axum::response::{Html, IntoResponse, Response};
@@ -114,5 +115,43 @@ fn document(site: &Site, title: &str, body: Markup) -> Response {
             body { (body) }
         }
     };
-    Html(page.into_string()).into_response()
+    Html(with_request_ids(&page.0)).into_response()
+}
+
+/// Gives each form that is posted a request id, unless it has one. The searched texts can only be
+/// markup, because `maud` escapes `<` and `"` in values.
+fn with_request_ids(page: &str) -> String {
+    let id_input = hidden_input(REQUEST_ID_FIELD, &new_secret());
+    let id_attribute = format!("name=\"{REQUEST_ID_FIELD}\"");
+    let add_id = |part: &str| {
+        let (attributes, content) = part.split_once('>').unwrap_or_default();
+        if attributes.contains("method=\"post\"") && !content.contains(&id_attribute) {
+            let is_confidential = content.contains("type=\"password\"");
+            let marker =
+                hidden_input(CONFIDENTIAL_FIELD, if is_confidential { "true" } else { "" });
+            format!("{attributes}>{}{}{content}", id_input.0, marker.0)
+        } else {
+            part.into()
+        }
+    };
+    page.split("<form ").map(add_id).collect::<Vec<_>>().join("<form ")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_posted_form_gets_one_request_id_and_a_password_is_marked() {
+        let page = html! {
+            form action="jobs" { "<form method=\"post\">" }
+            form method="post" { (hidden_input(REQUEST_ID_FIELD, "kept")) }
+            form.stack method="post" {}
+            form method="post" { input type="password"; }
+        };
+        let page = with_request_ids(&page.0);
+        let counts = |name| page.split("</form>").map(|form| form.matches(name).count()).collect();
+        let counts: [Vec<_>; 2] = [REQUEST_ID_FIELD, CONFIDENTIAL_FIELD].map(counts);
+        assert_eq!(counts, [[0, 1, 1, 1, 0], [0, 0, 0, 1, 0]]);
+    }
 }

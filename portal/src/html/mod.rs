@@ -74,7 +74,10 @@ pub(crate) fn banner(tone: Tone, text: &str) -> Markup {
         Tone::Bad => "bad",
         Tone::Plain | Tone::Busy | Tone::Dim => "warn",
     };
-    html! { p.banner.(class) { (with_inline_code(text)) } }
+    // The style sheet capitalizes a banner, but must not change a name such as `time_limit:`.
+    let starts_with_name =
+        text.split(' ').next().is_some_and(|word| word.contains(['_', '.', ':', '`']));
+    html! { p.banner.(class).verbatim[starts_with_name] { (with_inline_code(text)) } }
 }
 
 pub(crate) fn card(title: &str, body: impl Render) -> Markup {
@@ -245,6 +248,62 @@ pub(crate) fn select(
     }
 }
 
+/// A choice whose options are all visible. Each option is a value and its label.
+pub(crate) fn radios(
+    label: &str,
+    name: &str,
+    selected_value: &str,
+    options: &[(&str, &str)],
+) -> Markup {
+    html! {
+        fieldset {
+            legend { (label) }
+            @for (value, text) in options {
+                label {
+                    input type="radio" name=(name) value=(value) checked[*value == selected_value];
+                    div.capitalized { (with_inline_code(text)) }
+                }
+            }
+        }
+    }
+}
+
+/// A dialog that asks for a confirmation, and then posts the inputs in its content to `url`.
+pub(crate) struct Dialog<'a> {
+    pub(crate) id: &'a str,
+    pub(crate) url: &'a str,
+    /// Also the label of the button that confirms.
+    pub(crate) title: &'a str,
+    pub(crate) is_dangerous: bool,
+}
+
+impl Dialog<'_> {
+    pub(crate) fn render(&self, content: Markup) -> Markup {
+        html! {
+            dialog id=(self.id) aria-label=(self.title) {
+                form.stack method="post" action=(self.url) {
+                    h2 { (self.title) "?" }
+                    (content)
+                    div.row {
+                        button.primary.danger[self.is_dangerous] { (self.title) }
+                        button formmethod="dialog" formnovalidate { "Close" }
+                    }
+                }
+            }
+        }
+    }
+
+    /// The dialog, and a button that opens it.
+    pub(crate) fn with_button(&self, label: &str, content: Markup) -> Markup {
+        html! {
+            button.danger[self.is_dangerous] id={ "open-" (self.id) } data-opens=(self.id) {
+                (label)
+            }
+            (self.render(content))
+        }
+    }
+}
+
 /// A button labeled `action` that opens a confirmation dialog, which posts `fields` to
 /// `{object_url}/{action}`, with the action in lower case. `effect` explains the action to the
 /// user.
@@ -257,20 +316,9 @@ pub(crate) fn action_button(
 ) -> Markup {
     let url = format!("{object_url}/{}", action.to_lowercase());
     let is_dangerous = matches!(action, "Cancel" | "Delete");
-    html! {
-        button.danger[is_dangerous] id={ "open-" (url) } data-opens=(url) { (action) }
-        dialog id=(url) aria-label={ (action) " " (object_name) } {
-            form.stack method="post" action=(url) {
-                h2 { (action) " " (object_name) "?" }
-                p { (effect) }
-                (fields)
-                div.row {
-                    button.primary.danger[is_dangerous] { (action) " " (object_name) }
-                    button formmethod="dialog" formnovalidate { "Close" }
-                }
-            }
-        }
-    }
+    let dialog =
+        Dialog { id: &url, url: &url, title: &format!("{action} {object_name}"), is_dangerous };
+    dialog.with_button(action, html! { p { (effect) } (fields) })
 }
 
 #[cfg(test)]

@@ -25,7 +25,7 @@ const READ_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Empty for other jobs, before there are results, and for a user who may not read them.
 pub(super) async fn render(viewer: &AuthenticatedUser, frame: &JobFrame) -> Markup {
-    if frame.job.archived || !super::job_buttons::may_control(viewer, &frame.job) {
+    if frame.job.archived || !super::job_actions::may_control(viewer, &frame.job) {
         return html! {};
     }
     let cards = async {

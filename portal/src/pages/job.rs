@@ -67,6 +67,7 @@ pub(super) async fn summary_page(
         item_cards::render(&viewer, &frame),
         outputs::add_output_warnings(&viewer, &frame)
     );
+    let copies = details::load_copies(&viewer, &frame.job).await;
     let charts = charts?;
     let priced_attempts = attempts?;
     let measurements = stats::Measurements {
@@ -82,7 +83,7 @@ pub(super) async fn summary_page(
     let summary = html! {
         div #summary .split {
             (card("Status", html! { (status.body) (connect_commands) }))
-            (card("Details", details::render(&frame, spec.as_ref())))
+            (card("Details", details::render(&frame, spec.as_ref(), &status.explanation, &copies)))
         }
         (stacks)
     };

@@ -11,7 +11,8 @@ use crate::python::map_failures::{self, MapFailures};
 use axum::http::StatusCode;
 use maud::{Markup, html};
 use yard_present::{text, view};
-use yard_proto::v1::{self, TaskState};
+use yard_proto::v1::{self, Role, TaskState};
+use yard_sdk::retry::{StartChoice, start_choices};
 
 /// Each tab as the suffix of its URL, and its label.
 const TABS: [(&str, &str); 4] =
@@ -30,6 +31,11 @@ pub(super) struct JobFrame {
     /// archived.
     pub(super) task_status: Option<v1::TaskRun>,
     pub(super) map_failures: MapFailures,
+    /// Where a rerun of the finished job can start.
+    pub(super) start_choices: Vec<StartChoice>,
+    /// Whether the job has a hold that the viewer cannot release.
+    pub(super) is_held_by_operator: bool,
+    pub(super) is_suspended_by_operator: bool,
 }
 
 /// The relative URL of a tab of a job or a task.
@@ -52,15 +58,28 @@ impl JobFrame {
         );
         let details = details?;
         let job = details.job.clone().unwrap_or_default();
-        if !job.is_array {
-            return Ok(JobFrame { job, details, ..JobFrame::default() });
+        let notes = load_notes_if_blocked(viewer, &job).await;
+        let has_note = |text| notes.iter().any(|note| note.text == text);
+        let mut frame = JobFrame {
+            is_held_by_operator: has_note(view::remark::HELD_BY_OPERATOR),
+            is_suspended_by_operator: has_note(view::remark::SUSPENDED_BY_OPERATOR),
+            job,
+            details,
+            ..JobFrame::default()
+        };
+        if frame.job.ended.is_some() && frame.job.has_checkpoints {
+            frame.start_choices = start_choices(viewer, &frame.details, /* task */ None).await;
         }
-        let task_status = if job.archived { None } else { task_status? };
-        let map_failures = map_failures::load(viewer, &details).await.unwrap_or_else(|error| {
-            viewer.add_warnings([format!("cannot count the failed items: {}", error.message)]);
-            MapFailures::default()
-        });
-        Ok(JobFrame { job, details, task, task_status, map_failures })
+        if !frame.job.is_array {
+            return Ok(frame);
+        }
+        let task_status = if frame.job.archived { None } else { task_status? };
+        let map_failures =
+            map_failures::load(viewer, &frame.details).await.unwrap_or_else(|error| {
+                viewer.add_warnings([format!("cannot count the failed items: {}", error.message)]);
+                MapFailures::default()
+            });
+        Ok(JobFrame { task, task_status, map_failures, ..frame })
     }
 
     /// The coordinator's time when the job was read.
@@ -162,6 +181,18 @@ impl JobFrame {
             refresh_interval: refresh,
         }
     }
+}
+
+/// The notes about a held or suspended job, unless the viewer is an operator. The API reports an
+/// operator's lock only there.
+async fn load_notes_if_blocked(viewer: &AuthenticatedUser, job: &v1::Job) -> Vec<v1::Remark> {
+    let is_blocked = job.ended.is_none() && (job.held.is_some() || job.suspended.is_some());
+    if !is_blocked || viewer.has_role(Role::Operator, &job.workspace) {
+        return Vec::new();
+    }
+    let response = viewer.client.explain(v1::ExplainRequest { job_id: job.id, task_index: None });
+    view::remark::classified(&response.await.unwrap_or_default().explanation.unwrap_or_default())
+        .task
 }
 
 async fn load_task_status(

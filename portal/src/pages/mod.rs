@@ -1,5 +1,5 @@
 //! The web pages and their routes. Some modules render only parts of pages: `job_frame` (a job's
-//! title and tabs), `job_buttons` and `rerun_dialog` (its actions), `runs` (leaderboards and
+//! title and tabs), `job_actions` and `job_buttons` (its actions), `runs` (leaderboards and
 //! curves), `timeline` (a task's attempts), `item_cards` (results of items) and the `*_card`
 //! modules. `job_focus` chooses the task that a tab opens.
 //!
@@ -17,6 +17,7 @@ mod experiments;
 mod goodput_card;
 mod item_cards;
 mod job;
+mod job_actions;
 mod job_buttons;
 mod job_focus;
 mod job_frame;
@@ -29,7 +30,6 @@ mod metric_names;
 mod nodes;
 mod outputs;
 mod overview;
-mod rerun_dialog;
 mod runs;
 mod stacks_card;
 mod submit;

@@ -9,7 +9,7 @@ use crate::access::Access;
 use crate::actions::Outcome;
 use crate::app::{App, AuthenticatedUser};
 use crate::cloning::{self, CloneQuery, EditableClone};
-use crate::error::{Result, WebError};
+use crate::error::{Problem, Result, WebError};
 use crate::input::{self, Query, with_query};
 use crate::job_file::{self, form::FormValues};
 use crate::submit::{self, JobFile, Submission};
@@ -21,12 +21,16 @@ use serde::Deserialize;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use view::EditorPage;
+use yard_common::ErrorCode;
 use yard_common::spec::Draft;
 use yard_common::spec::tree::Node;
+use yard_sdk::retry::{StartChoice, find_start_choice};
 
 /// If a user without a session posts a job, the sign-in page shows it as YAML, so that the user can
 /// copy it. The page omits the job if the posted form is larger than this.
 const ANONYMOUS_FORM_BYTES_MAX: usize = 64 << 10;
+/// The choice of a clone's start that leaves `checkpoint` as the user has written it.
+const START_AS_WRITTEN: &str = "written";
 const EXAMPLE_JOB_FILE: &str =
     "name: hello\nnodes: 1\ncommand: echo \"hello from $YARD_NODE_NAME\"\n";
 
@@ -73,7 +77,7 @@ pub(super) async fn page(
         let values = job_file.map(FormValues::from_job_file).unwrap_or_default();
         Content::Form { values, commented_yaml: String::new() }
     };
-    Ok(EditorPage { query, clone, content, result: None }.respond(&user).await)
+    Ok(EditorPage { query, clone, content, start: None, result: None }.respond(&user).await)
 }
 
 pub(super) async fn handle_post(
@@ -110,7 +114,7 @@ pub(super) async fn handle_post(
             let new_query = EditorQuery { clone: query.clone, failed, ..EditorQuery::default() };
             select_tasks(&user, &mut content, &mut query, new_query).await
         }
-        _ => submit_job(&user, &form, &content, query.clone).await,
+        _ => submit_job(&user, &form, &content, &query).await,
     };
     Ok(match result {
         Ok(outcome) if !outcome.job_ids.is_empty() => {
@@ -121,7 +125,8 @@ pub(super) async fn handle_post(
             // Ignore an error in loading the clone. The page then lacks the notes about the
             // original job, but still keeps the user's input.
             let clone = query.load_clone(&user).await.ok().flatten();
-            EditorPage { query, clone, content, result: Some(result) }.respond(&user).await
+            let start = form.0.get("start").cloned();
+            EditorPage { query, clone, content, start, result: Some(result) }.respond(&user).await
         }
     })
 }
@@ -138,15 +143,20 @@ impl EditorQuery {
     async fn load_clone(&self, user: &AuthenticatedUser) -> Result<Option<EditableClone>> {
         let Some(job_id) = self.clone else { return Ok(None) };
         let query = CloneQuery { task: self.task, failed: self.failed };
-        match cloning::load(user, job_id, query).await {
+        let mut clone = match cloning::load(user, job_id, query).await {
             // A job's page offers to clone its failed tasks even if they cannot be selected, for
             // example because the job is archived. Clone all tasks in that case.
             Err(error) if self.failed && error.status == StatusCode::CONFLICT => {
                 user.add_warnings([format!("{}; this clone has all tasks", error.message)]);
-                cloning::load(user, job_id, CloneQuery::default()).await.map(Some)
+                cloning::load(user, job_id, CloneQuery::default()).await?
             }
-            result => result.map(Some),
+            result => result?,
+        };
+        // The choice of the start sets these fields at the submission.
+        for field in ["from", "from_step"] {
+            job_file::take(&mut clone.job_file, &["checkpoint", field]);
         }
+        Ok(Some(clone))
     }
 }
 
@@ -246,19 +256,47 @@ async fn submit_job(
     user: &AuthenticatedUser,
     form: &PostedForm,
     content: &Content,
-    clone: Option<u64>,
+    query: &EditorQuery,
 ) -> Result<Outcome> {
     let text = content.to_yaml()?;
-    // The request id consists of the rendered form's nonce and the entered values. So a double
-    // click submits only one job, but an edited form submits another.
-    let request_id = form.0.get("request").map(|nonce| format!("{nonce} {text}"));
-    let dry_run = form.value("action") == "check";
-    let workspace = String::new();
-    submit::submit(
-        user,
-        Submission { spec: JobFile::Text(text), workspace, dry_run, request_id, clone },
-    )
-    .await
+    let start = match form.0.get("start").filter(|name| *name != START_AS_WRITTEN) {
+        Some(name) => chosen_start(user, query, name, &text).await?,
+        None => None,
+    };
+    let submission = Submission {
+        spec: JobFile::Text(text),
+        workspace: String::new(),
+        dry_run: form.value("action") == "check",
+        request_id: user.request_id.clone(),
+        clone: query.clone,
+        start,
+    };
+    submit::submit(user, submission).await
+}
+
+/// The clone's start with this name. Fails if an edit of the job file `text` has made its
+/// description untrue.
+async fn chosen_start(
+    user: &AuthenticatedUser,
+    query: &EditorQuery,
+    name: &str,
+    text: &str,
+) -> Result<Option<StartChoice>> {
+    let Some(clone) = query.load_clone(user).await? else { return Ok(None) };
+    // The caller adds the warnings again if it shows the editor.
+    user.clear_warnings();
+    let location = |text: &str| {
+        let is_clone = true;
+        let checkpoint = submit::validate(text, is_clone)?.checkpoint.clone();
+        Result::Ok(checkpoint.map(|checkpoint| (checkpoint.dir, checkpoint.from)))
+    };
+    if Some(location(text)?) != location(&job_file::to_yaml(&clone.job_file)).ok() {
+        let message = "your change of this field conflicts with the choice under Start";
+        let fix = "choose \"Use the checkpoint field as written\", or undo the change";
+        let problem = Problem::new(ErrorCode::Conflict, "checkpoint", message, fix);
+        return Err(WebError::invalid_job(vec![problem]));
+    }
+    Ok(Some(find_start_choice(clone.start_choices, name)?))
 }
 
 /// Responds with the problems and warnings that `editor.js` shows while the user types.

@@ -1,5 +1,6 @@
 //! The Details card: a job's properties.
 
+use crate::app::AuthenticatedUser;
 use crate::html;
 use crate::input::{encode_segment, with_query};
 use crate::pages::job_frame::{JobFrame, job_url};
@@ -8,13 +9,29 @@ use crate::python::{self, FunctionJob};
 use maud::{Markup, html};
 use serde_json::Value;
 use yard_common::spec::JobSpec;
+use yard_present::view::checkpoint_status::{newest_safe, step_noun};
 use yard_present::{text, view};
 use yard_proto::v1;
+use yard_sdk::retry::COPY_LABEL;
 
 const COMMAND_LINES_MAX: usize = 6;
 const COMMAND_CHARS_MAX: usize = 400;
+const COPIES_MAX: u32 = 20;
 
-pub(super) fn render(frame: &JobFrame, spec: Option<&JobSpec>) -> Markup {
+/// The first reruns and clones of a job. Empty if they cannot be read.
+pub(super) async fn load_copies(viewer: &AuthenticatedUser, job: &v1::Job) -> Vec<v1::Job> {
+    let page = v1::Page { size: COPIES_MAX, after_key: job.id.to_string(), applied_index: 0 };
+    let labels = vec![format!("{COPY_LABEL}={}", job.id)];
+    let request = v1::ListJobsRequest { page: Some(page), labels, ..Default::default() };
+    viewer.client.jobs(request).await.unwrap_or_default().jobs
+}
+
+pub(super) fn render(
+    frame: &JobFrame,
+    spec: Option<&JobSpec>,
+    explanation: &v1::Explanation,
+    copies: &[v1::Job],
+) -> Markup {
     let JobFrame { job, details, task, .. } = frame;
     let fields: Value = serde_json::from_str(&details.spec).unwrap_or_default();
     let owner_url = with_query("jobs", &[("owner", &job.owner)]);
@@ -26,6 +43,8 @@ pub(super) fn render(frame: &JobFrame, spec: Option<&JobSpec>) -> Markup {
     let image = fields["image"].as_str().or(fields["image"]["ref"].as_str());
     let function = frame.function();
     let items = function.zip(*task).and_then(|(function, task)| function.items_of(task));
+    let original_id = fields["labels"][COPY_LABEL].as_str().and_then(|id| id.parse().ok());
+    let protection = spec.and_then(|spec| describe_protection(frame, spec, explanation));
     let properties = html::description_list(&[
         ("Python", &function.map(describe_call).unwrap_or_default()),
         ("Function", &fields["labels"][python::FUNCTION_LABEL].as_str().unwrap_or_default()),
@@ -38,6 +57,9 @@ pub(super) fn render(frame: &JobFrame, spec: Option<&JobSpec>) -> Markup {
         ("Experiment", &html::experiment_link(&job.experiment, &job.workspace)),
         ("Submitted", &submitted.unwrap_or_default()),
         ("Time limit", &time_limit),
+        ("Protected by checkpoints", &protection.unwrap_or_default()),
+        ("Copy of", &original_id.map(|id| jobs::link_with_name(id, "")).unwrap_or_default()),
+        ("Run again as", &html! { @for copy in copies { (jobs::job_link(copy)) " " } }),
         ("Resumed", &view::job::describe_resumes(job)),
         ("Image", &image.unwrap_or_default()),
         ("Code", &details.code.as_ref().map(view::job::describe_code).unwrap_or_default()),
@@ -55,6 +77,43 @@ pub(super) fn render(frame: &JobFrame, spec: Option<&JobSpec>) -> Markup {
         @if function.is_none() { (render_command(frame, &fields)) }
         (properties)
     }
+}
+
+/// Whether a restart would continue the work. `explanation` is that of the page's task.
+fn describe_protection(
+    frame: &JobFrame,
+    spec: &JobSpec,
+    explanation: &v1::Explanation,
+) -> Option<String> {
+    let JobFrame { job, details, .. } = frame;
+    if job.archived {
+        return None;
+    }
+    if spec.batch.is_some() || matches!(frame.function(), Some(FunctionJob::Map { batch: 2.., .. }))
+    {
+        return Some("Yes, saved results are not computed again".into());
+    }
+    if spec.checkpoint.is_none() {
+        return Some("No".into());
+    }
+    let (status, report) = match frame.task {
+        Some(_) => (&explanation.managed_checkpoints, &explanation.checkpoint),
+        None => (&details.managed_checkpoints, &job.checkpoint),
+    };
+    let newest = match status {
+        // A safe checkpoint is useless if it cannot be read.
+        Some(status) => (newest_safe(status).and_then(|safe| safe.step).min(status.resume_step))
+            .map(|step| (status.task_index, status.has_snapshots, step)),
+        None => report.as_ref().map(|it| (it.task_index, it.is_snapshot, it.step)),
+    };
+    Some(match newest {
+        None if frame.has_finished() => "No, none is saved".into(),
+        None => "Not yet, none is saved".into(),
+        Some((task, is_snapshot, step)) if frame.is_whole_array() => {
+            format!("Yes, such as task {task} up to {} {step}", step_noun(is_snapshot))
+        }
+        Some((_, is_snapshot, step)) => format!("Yes, up to {} {step}", step_noun(is_snapshot)),
+    })
 }
 
 fn describe_call(function: FunctionJob) -> Markup {
@@ -76,8 +135,9 @@ fn describe_node_resources(job: &v1::Job) -> String {
 /// Each label links to the jobs that have it.
 fn render_labels(labels: &Value) -> Markup {
     let labels = labels.as_object().into_iter().flatten();
+    let labels = labels.filter(|(key, _)| !python::is_internal_label(key) && *key != COPY_LABEL);
     html! {
-        @for (key, value) in labels.filter(|(key, _)| !python::is_internal_label(key)) {
+        @for (key, value) in labels {
             @let label = format!("{key}={}", value.as_str().unwrap_or_default());
             a.chip href=(with_query("jobs", &[("q", &label)])) { (label) } " "
         }

@@ -22,6 +22,12 @@ pub(super) fn render(explained: &Explained<'_>, report: &v1::FailureReport) -> M
     let logs_url = log_line_url(&job_url(job_id, "/logs", explained.task()), report, lines);
     let has_failed = explanation.state() == TaskState::Failed;
     let sentence = |text: Option<&str>| text.map(|text| prose.sentence(text)).unwrap_or_default();
+    let hint = match &summary.hint {
+        Some(hint) if report.cause.is_some_and(|it| it.kind() == ExitKind::DependencyFailed) => {
+            Some(format!("check {hint}; then use Clone and edit, and set `after` to a new job"))
+        }
+        hint => hint.clone(),
+    };
     let content = html! {
         p.statement { (prose.sentence(&summary.headline)) }
         @for fact in &summary.facts { p { (prose.sentence(fact)) } }
@@ -32,7 +38,7 @@ pub(super) fn render(explained: &Explained<'_>, report: &v1::FailureReport) -> M
         (html::description_list(&[
             ("Fault", &sentence(Some(&summary.responsible_party_for_any_reader()))),
             ("Next", &sentence(summary.next_step.as_deref())),
-            ("Try", &sentence(summary.hint.as_deref())),
+            ("Try", &sentence(hint.as_deref())),
         ]))
         div.row {
             @if report.attempt > 0 { a.button href=(logs_url) { "Open the log here" } }

@@ -4,7 +4,8 @@ use super::prose::Prose;
 use super::{failure, waiting};
 use crate::app::AuthenticatedUser;
 use crate::html;
-use crate::pages::job_buttons::Permissions;
+use crate::pages::job_actions::JobAction;
+use crate::pages::job_buttons::{Permissions, allowed_actions};
 use crate::pages::job_frame::{JobFrame, job_url};
 use crate::python::FunctionJob;
 use crate::queries;
@@ -24,6 +25,7 @@ pub(super) struct Status {
     pub(super) body: Markup,
     /// The estimated time until a waiting task starts.
     pub(super) start_in_ms: Option<u64>,
+    pub(super) explanation: v1::Explanation,
 }
 
 /// The explanation of one task, and its context.
@@ -84,7 +86,7 @@ pub(super) async fn render(
     let sections = view::explain::sections(&response);
     let explanation = &response.explanation.unwrap_or_default();
     let permissions = Permissions::of(viewer, frame);
-    let prose = prose_with_dialogs(job, explanation, permissions);
+    let prose = prose_with_dialogs(job, explanation, &allowed_actions(viewer, frame));
     let now = response.now.unwrap_or_default();
     let explained = Explained { frame, explanation, now, prose, permissions };
     // Which version of its code a waiting job will run, or how to edit a running job's code.
@@ -105,13 +107,16 @@ pub(super) async fn render(
     let body = html! { (body) @if is_cancelled_executor { p.muted { (CANCELLED_EXECUTOR_NOTE) } } };
     let start_in_ms = explanation.start.as_ref().and_then(|start| start.in_ms);
     let warnings = render_warnings(&explained.prose, &sections);
-    Status { warnings, body: html! { div.explanation { (body) } }, start_in_ms }
+    let body = html! { div.explanation { (body) } };
+    Status { warnings, body, start_in_ms, explanation: explanation.clone() }
 }
 
 fn render_warnings(prose: &Prose, sections: &[Section]) -> Markup {
     html! {
         @for block in sections.iter().flat_map(|section| &section.blocks) {
-            @if let Block::Warning(text) = block { p.banner.warn.linked { (prose.sentence(text)) } }
+            @if let Block::Warning(text) = block {
+                p.banner.warn.linked.verbatim { (prose.sentence(text)) }
+            }
         }
     }
 }
@@ -121,18 +126,16 @@ fn render_warnings(prose: &Prose, sections: &[Section]) -> Markup {
 fn prose_with_dialogs(
     job: &v1::Job,
     explanation: &v1::Explanation,
-    permissions: Permissions,
+    allowed_actions: &[JobAction],
 ) -> Prose {
     let mut prose = Prose::new(job, explanation);
-    let may_control = permissions.may_control && job.ended.is_none();
-    if permissions.may_rerun {
-        prose.add_dialog(/* subcommand */ "retry", /* action */ "rerun");
-    }
-    if may_control && job.held.is_some() {
-        prose.add_dialog("release", "release");
-    }
-    if may_control && job.suspended.is_some() {
-        prose.add_dialog("resume", "resume");
+    let dialogs = [
+        ("retry", JobAction::Rerun),
+        ("release", JobAction::Release),
+        ("resume", JobAction::Resume),
+    ];
+    for (subcommand, action) in dialogs.iter().filter(|it| allowed_actions.contains(&it.1)) {
+        prose.add_dialog(subcommand, action.wording().name);
     }
     prose
 }

@@ -38,7 +38,7 @@ pub(super) fn describe_reason(reason: PendingReason) -> &'static str {
         PendingReason::NotBefore => "for its start time",
         PendingReason::Backoff => "to retry after a failure",
         PendingReason::ArrayThrottle => "for other tasks of the job",
-        PendingReason::NodesInDoubt => "for nodes on which old processes may still run",
+        PendingReason::NodesInDoubt => "for nodes that are unreachable, or still stopping a job",
         PendingReason::PlannedDrain => "because nodes are drained before it could finish",
         PendingReason::Unsatisfiable => "for nodes that the cluster does not have",
     }
@@ -48,7 +48,7 @@ pub(super) fn render(explained: &Explained<'_>, workspace: Option<&v1::Workspace
     let Explained { frame, explanation, now, prose, .. } = explained;
     let job = &frame.job;
     html! {
-        @for constraint in &explanation.constraints {
+        @for constraint in view::constraint::causes(explanation) {
             @let text = text::sanitize(&view::constraint::display_text(constraint, now.cluster_ms));
             @match &constraint.what {
                 // A user wrote the reason, so nothing in it is a command or a link.

@@ -1,12 +1,13 @@
-//! Cancels, holds, releases or deletes the jobs that are selected in the list. The REST API has no
-//! such operation: its clients send one request per job.
+//! Applies an action to the jobs that are selected in the list. The REST API has no such operation:
+//! its clients send one request per job.
 
-use crate::actions;
+use crate::actions::Outcome;
 use crate::app::AuthenticatedUser;
 use crate::error::{Result, WebError};
-use crate::html::{self, selection};
+use crate::html::{self, Dialog, selection};
 use crate::input::parse_form;
-use crate::pages::job_buttons::may_control;
+use crate::pages::job_actions::JobAction;
+use crate::python::FunctionJob;
 use axum::response::Response;
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
@@ -15,8 +16,9 @@ use serde::Deserialize;
 use std::collections::BTreeSet;
 use std::time::Duration;
 use tokio::time::Instant;
+use url::form_urlencoded;
 use yard_present::output::Tone;
-use yard_present::{text, view};
+use yard_present::text;
 use yard_proto::v1;
 
 /// The most jobs that can be selected for one operation.
@@ -30,41 +32,33 @@ const MESSAGES_MAX: usize = 20;
 /// Passed to `WebError::invalid` if there is no fix to suggest.
 const NO_FIX: &str = "";
 
-#[derive(Clone, Copy, Deserialize)]
-#[serde(rename_all = "lowercase")]
-enum Operation {
-    Hold,
-    Release,
-    Cancel,
-    Delete,
-}
-
+/// The other fields of the form are those of the action.
 #[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
 struct SelectionForm {
-    operation: Operation,
+    operation: JobAction,
     /// Job ids, separated by commas.
     jobs: String,
-    #[serde(default)]
-    reason: String,
 }
 
 struct JobResult {
     job_id: u64,
-    result: Result<()>,
+    result: Result<Outcome>,
 }
 
-/// Applies the operation that the user has confirmed in a dialog. Redirects to the job list, which
+/// Applies the action that the user has confirmed in a dialog. Redirects to the job list, which
 /// then names each job that could not be changed.
 pub(in crate::pages) async fn change_selected_jobs(
     caller: AuthenticatedUser,
     body: Bytes,
 ) -> Result<Response> {
-    let SelectionForm { operation, jobs, reason } = parse_form(&body)?;
+    let SelectionForm { operation, jobs } = parse_form(&body)?;
+    let fields =
+        form_urlencoded::parse(&body).filter(|(name, _)| name != "operation" && name != "jobs");
+    let form = form_urlencoded::Serializer::new(String::new()).extend_pairs(fields).finish();
     let deadline = Instant::now() + NEW_CALLS_CUTOFF;
     let change = async |job_id| {
         let result = if Instant::now() < deadline {
-            operation.apply(&caller, job_id, reason.clone()).await
+            apply(operation, &caller, job_id, &form).await
         } else {
             Err(WebError::invalid("the other jobs took too long", "try again"))
         };
@@ -72,124 +66,70 @@ pub(in crate::pages) async fn change_selected_jobs(
     };
     let calls: Vec<_> = parse_job_ids(&jobs)?.into_iter().map(&change).collect();
     let results: Vec<_> = stream::iter(calls).buffered(CONCURRENT_CALLS_MAX).collect().await;
+    // If every job has refused a value, the dialog stays open for its correction.
+    let errors = results.iter().map(|it| it.result.as_ref().err());
+    let errors: Option<Vec<_>> =
+        errors.map(|it| it.filter(|it| !it.field_and_text().0.is_empty())).collect();
+    if let Some(error) = errors.and_then(|errors| errors.first().copied()) {
+        return Err(error.clone());
+    }
     *caller.session.flash_messages.lock() = messages(operation, &results, caller.warnings());
     Ok(caller.app.site.redirect(&caller.relative_url))
 }
 
-/// The cell that selects a job, with the operations that the viewer may apply to it.
+/// The cell that selects a job, with the actions that the viewer may apply to it.
 pub(super) fn checkbox_cell(viewer: &AuthenticatedUser, job: &v1::Job) -> Markup {
-    let may_change = may_control(viewer, job);
-    let operations = Operation::ALL.into_iter().filter(|operation| operation.applies_to(job));
-    let names: Vec<_> = operations.filter(|_| may_change).map(Operation::name).collect();
+    let actions = JobAction::ALL.into_iter().filter(|action| action.applies_to(viewer, job));
+    let names: Vec<_> = actions.map(|action| action.wording().name).collect();
     selection::cell(&job.id.to_string(), &format!("{} #{}", job.name, job.id), &names)
 }
 
 pub(super) fn toolbar_and_dialogs(viewer: &AuthenticatedUser) -> Markup {
-    let operations = if viewer.can_submit() { &Operation::ALL[..] } else { &[] };
+    let actions = if viewer.can_submit() { &JobAction::ALL[..] } else { &[] };
     let buttons = html! {
-        @for operation in operations {
-            button.danger[operation.is_permanent()] data-operation=(operation.name())
-                data-opens={ (operation.name()) "-selection" } { (operation.label()) }
+        @for action in actions {
+            @let wording = action.wording();
+            button.danger[action.is_permanent()] data-operation=(wording.name)
+                data-opens={ (wording.name) "-selection" } { (wording.label) }
         }
     };
     html! {
         (selection::toolbar(buttons))
-        @for operation in operations { (dialog(*operation, &viewer.relative_url)) }
+        @for action in actions { (dialog(viewer, *action)) }
     }
 }
 
-/// The dialog that confirms an operation. `tables.js` fills in the selected jobs.
-fn dialog(operation: Operation, list_url: &str) -> Markup {
-    let title = format!("{} the selected jobs", operation.label());
-    html! {
-        dialog id={ (operation.name()) "-selection" } aria-label=(title) {
-            form.stack method="post" action=(list_url) {
-                h2 { (title) "?" }
-                p { (operation.effect()) }
-                p.selected-labels.muted {}
-                (html::hidden_input("operation", operation.name()))
-                input type="hidden" name="jobs";
-                @if matches!(operation, Operation::Hold | Operation::Cancel) {
-                    (html::input("Reason", "reason", "", "Optional"))
-                }
-                div.row {
-                    button.primary.danger[operation.is_permanent()] { (title) }
-                    button formmethod="dialog" formnovalidate { "Close" }
-                }
-            }
-        }
-    }
+/// The dialog that confirms an action. `tables.js` fills in the selected jobs.
+fn dialog(viewer: &AuthenticatedUser, action: JobAction) -> Markup {
+    let wording = action.wording();
+    let dialog = Dialog {
+        id: &format!("{}-selection", wording.name),
+        url: &viewer.relative_url,
+        title: &format!("{} the selected jobs", wording.label),
+        is_dangerous: action.is_permanent(),
+    };
+    dialog.render(html! {
+        p.selected-labels.muted {}
+        (html::hidden_input("operation", wording.name))
+        input type="hidden" name="jobs";
+        (action.dialog_content(viewer, /* frame */ None))
+    })
 }
 
-impl Operation {
-    const ALL: [Operation; 4] =
-        [Operation::Hold, Operation::Release, Operation::Cancel, Operation::Delete];
-
-    fn name(self) -> &'static str {
-        match self {
-            Operation::Hold => "hold",
-            Operation::Release => "release",
-            Operation::Cancel => "cancel",
-            Operation::Delete => "delete",
+async fn apply(
+    action: JobAction,
+    caller: &AuthenticatedUser,
+    job_id: u64,
+    form: &str,
+) -> Result<Outcome> {
+    // The list does not show whether a job is an executor's.
+    if action == JobAction::Rerun {
+        let spec = caller.client.job(v1::GetJobRequest { job_id }).await?.spec;
+        if FunctionJob::of(&spec).is_some_and(FunctionJob::needs_its_caller) {
+            return Err(WebError::invalid("its calls came from a Python program", NO_FIX));
         }
     }
-
-    fn label(self) -> String {
-        let (initial, rest) = self.name().split_at(1);
-        initial.to_uppercase() + rest
-    }
-
-    fn past_participle(self) -> &'static str {
-        match self {
-            Operation::Hold => "held",
-            Operation::Release => "released",
-            Operation::Cancel => "canceled",
-            Operation::Delete => "deleted",
-        }
-    }
-
-    fn effect(self) -> &'static str {
-        match self {
-            Operation::Hold => "No further attempt starts. Running ones continue.",
-            Operation::Release => "Their tasks can start again.",
-            Operation::Cancel => "Stops the jobs permanently.",
-            Operation::Delete => "Deletes the jobs with their logs and stored outputs.",
-        }
-    }
-
-    fn is_permanent(self) -> bool {
-        matches!(self, Operation::Cancel | Operation::Delete)
-    }
-
-    fn applies_to(self, job: &v1::Job) -> bool {
-        let has_finished = view::state::has_ended(job);
-        match self {
-            Operation::Hold => !has_finished && job.held.is_none(),
-            Operation::Release => !has_finished && job.held.is_some(),
-            Operation::Cancel => !has_finished,
-            Operation::Delete => has_finished,
-        }
-    }
-
-    async fn apply(self, caller: &AuthenticatedUser, job_id: u64, reason: String) -> Result<()> {
-        let client = &caller.client;
-        match self {
-            Operation::Hold => {
-                client.hold(v1::HoldRequest { job_id, reason, ..Default::default() }).await?;
-            }
-            Operation::Release => {
-                client.release(v1::ReleaseRequest { job_id, ..Default::default() }).await?;
-            }
-            Operation::Cancel => {
-                let request = v1::CancelRequest { job_id, reason, ..Default::default() };
-                if client.cancel(request).await?.tasks == 0 {
-                    return Err(WebError::invalid("the job has no tasks left to cancel", NO_FIX));
-                }
-            }
-            Operation::Delete => actions::delete_finished_job(caller, job_id).await?,
-        }
-        Ok(())
-    }
+    action.apply(caller.clone(), job_id, form.as_bytes()).await
 }
 
 fn parse_job_ids(list: &str) -> Result<BTreeSet<u64>> {
@@ -207,11 +147,12 @@ fn parse_job_ids(list: &str) -> Result<BTreeSet<u64>> {
 
 /// The messages for the next page: how many jobs were changed, then the failures, then `warnings`.
 fn messages(
-    operation: Operation,
+    action: JobAction,
     results: &[JobResult],
     warnings: Vec<String>,
 ) -> Vec<(Tone, String)> {
-    let verb = operation.name();
+    let wording = action.wording();
+    let verb = wording.label.to_lowercase();
     let failures: Vec<_> = results
         .iter()
         .filter_map(|JobResult { job_id, result }| Some((job_id, result.as_ref().err()?)))
@@ -219,7 +160,11 @@ fn messages(
     let mut messages = Vec::new();
     if failures.len() < results.len() {
         let jobs = text::count((results.len() - failures.len()) as u64, "job");
-        messages.push((Tone::Good, format!("{jobs} {}", operation.past_participle())));
+        let outcomes = results.iter().flat_map(|it| &it.result);
+        let new_ids: Vec<_> = outcomes.flat_map(|it| &it.job_ids).map(u64::to_string).collect();
+        let suffix =
+            if new_ids.is_empty() { String::new() } else { format!(" as {}", new_ids.join(", ")) };
+        messages.push((Tone::Good, format!("{jobs} {}{suffix}", wording.past_participle)));
     }
     for (job_id, error) in failures.iter().take(MESSAGES_MAX) {
         let cause = error.message_with_fix();
@@ -247,9 +192,13 @@ mod tests {
     fn every_job_that_could_not_be_changed_is_named() {
         let results = Vec::from_iter((0..23).map(|job_id| JobResult {
             job_id,
-            result: if job_id == 0 { Ok(()) } else { Err(WebError::invalid("no", NO_FIX)) },
+            result: if job_id == 0 {
+                Ok(Outcome::default())
+            } else {
+                Err(WebError::invalid("no", NO_FIX))
+            },
         }));
-        let messages = messages(Operation::Hold, &results, Vec::new());
+        let messages = messages(JobAction::Hold, &results, Vec::new());
         assert_eq!(messages[0], (Tone::Good, "1 job held".into()));
         assert_eq!(messages[1], (Tone::Bad, "cannot hold job 1: no".into()));
         assert_eq!(messages[21..], [(Tone::Bad, "cannot hold these jobs either: 21, 22".into())]);

@@ -2,7 +2,7 @@
 
 use crate::app::AuthenticatedUser;
 use crate::html;
-use crate::pages::job_buttons::may_control;
+use crate::pages::job_actions::{may_control, reason_input};
 use crate::pages::job_frame::job_url;
 use maud::{Markup, html};
 use yard_proto::v1;
@@ -39,7 +39,7 @@ pub(super) fn cancel_dialog(viewer: &AuthenticatedUser, job: &v1::Job) -> Markup
                     // Without a task, the form would cancel the whole job. So until the script
                     // has filled it in, the field has a value that is rejected.
                     (html::hidden_input("task", "none"))
-                    (html::input("Reason", "reason", "", "Optional"))
+                    (reason_input())
                     div.row {
                         button.primary.danger { "Cancel task" }
                         button formmethod="dialog" formnovalidate { "Close" }

@@ -1,16 +1,15 @@
 //! Renders the job editor. Each problem is shown next to its input in the form, or with its line
 //! of the YAML.
 
-use super::{Content, EditorQuery, author_key};
+use super::{Content, EditorQuery, START_AS_WRITTEN, author_key};
 use crate::actions::Outcome;
 use crate::app::{App, AuthenticatedUser};
 use crate::cloning::EditableClone;
 use crate::error::{Problem, Result, WebError};
 use crate::html::layout::{Page, RefreshInterval};
-use crate::html::{banner, with_inline_code};
+use crate::html::{banner, radios, with_inline_code};
 use crate::job_file::form::{FormValues, Input, InputKind, OTHER_FIELDS, SECTIONS, WITHOUT_SHELL};
 use crate::job_file::schema;
-use crate::sessions::new_secret;
 use crate::{python, queries, sign_in};
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
@@ -27,6 +26,8 @@ pub(super) struct EditorPage {
     pub(super) query: EditorQuery,
     pub(super) clone: Option<EditableClone>,
     pub(super) content: Content,
+    /// The name of the posted choice of a clone's start.
+    pub(super) start: Option<String>,
     /// The result of the posted action. `None` for a page that was opened by its URL.
     pub(super) result: Option<Result<Outcome>>,
 }
@@ -65,9 +66,9 @@ impl EditorPage {
             }
             form #editor .stack method="post" action=(self.query.url())
                 data-posted[self.result.is_some()] {
-                input type="hidden" name="request" value=(new_secret());
                 input type="hidden" name="author" value=(author_key(user));
                 input type="hidden" name="mode" value=(if is_yaml { "yaml" } else { "form" });
+                (self.render_start_choices())
                 nav.tabs aria-label="Editor" {
                     button name="action" value="form"
                         aria-current=[(!is_yaml).then_some("page")] { "Form" }
@@ -99,6 +100,15 @@ impl EditorPage {
             None => "New job".into(),
         };
         Page { refresh_interval: RefreshInterval::Never, ..Page::new(title, body) }.respond(user)
+    }
+
+    fn render_start_choices(&self) -> Markup {
+        let choices = self.clone.iter().flat_map(|clone| &clone.start_choices);
+        let mut options: Vec<_> = choices.map(|it| (it.name, it.description.as_str())).collect();
+        let Some(&(default, _)) = options.first() else { return html! {} };
+        options.push((START_AS_WRITTEN, "use the checkpoint field as written"));
+        let posted = self.start.as_deref().filter(|start| options.iter().any(|it| it.0 == *start));
+        html! { div.card { (radios("Start", "start", posted.unwrap_or(default), &options)) } }
     }
 }
 
