@@ -96,7 +96,7 @@ levels! { replay {
         does. A retry of an array has all of its tasks. Named data. Attempts free their resources \
         while their outputs are copied, and a job with stored files stays until it is removed. A \
         job whose checkpoints do not load fails instead of starting over. All nodes of a job get \
-        the same Python packages.",
+        the same Python packages. One command changes a pool and its budgets.",
 }
 
 /// The highest feature level that this version supports.

@@ -75,7 +75,9 @@
 
   // Returns why the page could not be updated, if so.
   async function update() {
-    const options = { headers: { "yard-version": version }, signal: AbortSignal.timeout(TIMEOUT_MS) };
+    const { user } = document.querySelector("aside").dataset;
+    const headers = { "yard-version": version, "yard-user": user };
+    const options = { headers, signal: AbortSignal.timeout(TIMEOUT_MS) };
     const response = await fetch(location.href, options).catch(() => null);
     const text = await response?.text().catch(() => null);
     if (text == null) return "the portal cannot be reached";
@@ -143,6 +145,12 @@
   addEventListener("pageshow", () => (submittedToken = null));
   addEventListener("input", ({ target }) => target.form && edited.add(target.form));
   addEventListener("visibilitychange", () => wake());
+  // A password input would silently join the lines of a pasted key.
+  byId("secret")?.addEventListener("paste", (event) => {
+    if (!/[\r\n]/.test(event.clipboardData.getData("text").trim())) return;
+    event.preventDefault();
+    alert("This value has several lines. Store it with the command below the form.");
+  });
   addEventListener("hashchange", takeToken);
   takeToken();
   if (location.hash === "#search") document.querySelector("[name=q]")?.focus();

@@ -219,6 +219,7 @@ pub(crate) async fn drain_node(
     let deadline_ms = deadline.as_deref().map(parse_duration_ms).transpose()?;
     let node_details = caller.client.node(v1::GetNodeRequest { node: node.clone() }).await?;
     let job_ids = node_details.node.unwrap_or_default().job_ids;
+    caller.add_warnings(node_details.machine.as_ref().map(vm::drain_note));
     let request =
         v1::DrainRequest { node: node.clone(), reason, deadline_ms, ..Default::default() };
     caller.client.drain(request).await?;

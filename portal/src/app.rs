@@ -24,6 +24,8 @@ pub(crate) const SESSION_COOKIE: &str = "session";
 /// The header with which an open page polls for an update. Its value is the hash of the content
 /// that the page currently shows.
 pub(crate) const PAGE_VERSION_HEADER: &str = "yard-version";
+/// The header with which a poll names the user for whom its page was rendered, by id.
+const PAGE_USER_HEADER: &str = "yard-user";
 
 /// The state that all requests to one [`Site`] share. `yard ui` has two `App`s: one for its public
 /// site, and one for its [`Self::signed_in_site`].
@@ -205,13 +207,24 @@ impl FromRequestParts<Arc<App>> for AuthenticatedUser {
         let (session, is_new_session) = match (app.sessions.get_and_touch(secret), secret) {
             (Some(session), _) => (session, false),
             (None, SessionSecret::Bearer(token)) => (app.session_for_token(token)?, true),
-            (None, SessionSecret::Cookie(_)) => return Err(not_signed_in_error()),
+            (None, SessionSecret::Cookie(_)) => {
+                let reason = app.sessions.end_reason(secret);
+                let reason = reason
+                    .unwrap_or("your sign-in has expired, or the portal has restarted".into());
+                return Err(WebError::unauthenticated(reason, /* fix */ ""));
+            }
         };
         let user = authenticate(&session).await.inspect_err(|error| {
             if error.status == StatusCode::UNAUTHORIZED {
-                app.sessions.remove(secret);
+                app.sessions.end(secret, &error.message);
             }
         })?;
+        // The tabs of a browser share one cookie. This error makes a tab reload its whole page.
+        if site::header(&parts.headers, PAGE_USER_HEADER)
+            .is_some_and(|id| id != user.id.to_string())
+        {
+            return Err(WebError::unauthenticated("another user has signed in", /* fix */ ""));
+        }
         if is_new_session {
             app.sessions.insert(secret, Arc::clone(&session));
         }

@@ -68,13 +68,15 @@ pub(crate) struct Sessions(Mutex<HashMap<Hash, Entry>>);
 struct Entry {
     session: Arc<Session>,
     last_used_at: Instant,
+    /// Why the session is no longer valid. The entry stays, so that each tab can show the reason.
+    end_reason: Option<String>,
 }
 
 impl Sessions {
-    /// Looks up a session, and marks it as recently used.
+    /// Looks up a valid session, and marks it as recently used.
     pub(crate) fn get_and_touch(&self, secret: SessionSecret<'_>) -> Option<Arc<Session>> {
         let mut entries = self.0.lock();
-        let entry = entries.get_mut(&secret.hash())?;
+        let entry = entries.get_mut(&secret.hash()).filter(|entry| entry.end_reason.is_none())?;
         entry.last_used_at = Instant::now();
         Some(Arc::clone(&entry.session))
     }
@@ -96,11 +98,21 @@ impl Sessions {
         if let Some((&oldest_hash, _)) = candidates.min_by_key(|(_, entry)| entry.last_used_at) {
             entries.remove(&oldest_hash);
         }
-        entries.insert(secret.hash(), Entry { session, last_used_at: Instant::now() });
+        entries.insert(
+            secret.hash(),
+            Entry { session, last_used_at: Instant::now(), end_reason: None },
+        );
     }
 
-    pub(crate) fn remove(&self, secret: SessionSecret<'_>) {
-        self.0.lock().remove(&secret.hash());
+    /// Makes a session invalid for good.
+    pub(crate) fn end(&self, secret: SessionSecret<'_>, reason: &str) {
+        if let Some(entry) = self.0.lock().get_mut(&secret.hash()) {
+            entry.end_reason = Some(reason.into());
+        }
+    }
+
+    pub(crate) fn end_reason(&self, secret: SessionSecret<'_>) -> Option<String> {
+        self.0.lock().get(&secret.hash())?.end_reason.clone()
     }
 
     /// Removes a session, and the tokens that were created with it.

@@ -29,6 +29,8 @@ use yard_proto::v1;
 use yard_runtime::identity::{Token, TokenError, TokenKind};
 
 const BODY_BYTES_MAX: usize = 16 << 10;
+/// How long a cookie outlives its session, so that the sign-in page can report the expiry.
+const EXPIRED_COOKIE_LIFETIME_MS: u64 = 7 * crate::queries::DAY_MS;
 
 /// The fields of the sign-in form, and the query parameters of the identity provider's callback.
 #[derive(Default, Deserialize)]
@@ -226,6 +228,7 @@ pub(crate) async fn sign_in_with_token(
     session.flash_messages.lock().extend(warnings.into_iter().map(|text| (Tone::Plain, text)));
     let secret = new_secret();
     app.sessions.insert(SessionSecret::Cookie(&secret), session);
+    let lifetime_ms = lifetime_ms + EXPIRED_COOKIE_LIFETIME_MS;
     let cookie = app.signed_in_site().set_cookie_header(SESSION_COOKIE, &secret, lifetime_ms);
     Ok(([(SET_COOKIE, cookie)], app.signed_in_site().redirect(next_url)).into_response())
 }

@@ -30,13 +30,16 @@ const RESERVED_SEGMENTS: [&str; 12] = [
 
 /// The names of the pages that the path prefix may also use, unlike [`RESERVED_SEGMENTS`].
 /// [`Site::relative_url`] must then distinguish the page from the prefix.
-const UNRESERVED_SEGMENTS: [&str; 10] = [
+const UNRESERVED_SEGMENTS: [&str; 13] = [
     "audit",
     "cluster",
+    "costs",
+    "data",
     "events",
     "queues",
     "quotas",
     "reservations",
+    "secrets",
     "token",
     "users",
     "volumes",
@@ -112,6 +115,7 @@ fn is_loopback(host: &str) -> bool {
 ///   is therefore for the page named `cluster`. The exception is `/cluster?token=...`, which is a
 ///   sign-in URL of `yard ui`.
 /// - With the prefix `/queues`, `/queues/gpu` is the page of a queue, since no page is named `gpu`.
+/// - With the prefix `/data`, `/data/delete` is a form of the page named `data`.
 fn is_page_named_like_prefix(prefix: &str, rest: &str) -> bool {
     let segment = prefix.trim_start_matches('/');
     let path = rest.split('?').next().unwrap_or_default();
@@ -121,6 +125,7 @@ fn is_page_named_like_prefix(prefix: &str, rest: &str) -> bool {
     };
     match path.strip_prefix('/') {
         None => UNRESERVED_SEGMENTS.contains(&segment) && !rest.starts_with("?token="),
+        Some("delete") => UNRESERVED_SEGMENTS.contains(&segment),
         Some(name) => segment == "queues" && is_queue_name(name),
     }
 }

@@ -4,12 +4,27 @@ import os
 import signal
 import subprocess
 import tempfile
+import time
 from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 import requests
 from playwright.sync_api import Page, expect
-from support import YARD, Api, add_user, running, shared_portal, shown, sign_in, submit, yard
+from support import (
+    YARD,
+    Api,
+    add_user,
+    free_port,
+    listens,
+    running,
+    shared_portal,
+    shown,
+    sign_in,
+    submit,
+    until,
+    yard,
+)
 
 
 def fill(page: Page, **values: str) -> None:
@@ -270,3 +285,91 @@ def test_a_double_click_signs_in_and_a_viewer_gets_no_editor(guest: Page) -> Non
         guest.goto("about:blank")
         sign_in(guest, "val")
         assert (count, guest.goto(f"{url}submit").status) == (1, 403)
+
+
+def test_a_tab_reports_why_its_session_has_ended_and_follows_a_new_user(guest: Page) -> None:
+    add_user("una", "--role user --workspace vision")
+    with shared_portal() as (url, _):
+        sign_in(guest, "ann")
+        other_tab = guest.context.new_page()
+        sign_in(other_tab, "una")
+        guest.bring_to_front()
+        expect(guest.locator("aside form span")).to_have_text("una", timeout=10_000)
+        yard("user disable una")
+        for tab in guest, other_tab:
+            tab.goto(f"{url}jobs")
+            assert "user una is disabled" in tab.locator("main").text_content()
+
+
+def test_an_expired_session_is_reported_as_such(guest: Page) -> None:
+    """`test_sso.py` waits for a real expiry. Here, the portal forgets the session."""
+    port = free_port()
+    with shared_portal('session_life = "1m"', port) as (url, _):
+        sign_in(guest, "ann")
+        guest.goto("about:blank")
+    [cookie] = guest.context.cookies()
+    assert cookie["expires"] > time.time() + 3_600
+    with shared_portal(port=port):
+        until(lambda: listens(port))
+        guest.goto(url)
+        assert "your sign-in has expired" in guest.locator("main").text_content()
+
+
+def test_an_exhausted_job_quota_is_the_headline(page: Page) -> None:
+    yard("workspace create full")
+    yard("workspace set full --gpus-max 4 --jobs-max 1")
+    job = submit("fills", "true", hold=True, workspace="full")
+    page.goto("quotas?workspace=full")
+    assert page.locator("#answer h2").inner_text() == "Workspace full can submit no more jobs"
+    assert "1 of 1 unfinished jobs" in page.locator("#answer").inner_text()
+    yard(f"cancel {job}")
+    page.reload()
+    assert page.locator("#answer h2").inner_text() == "Workspace full may still use 4 GPUs"
+
+
+def test_named_data_is_listed_and_deleted(guest: Page, ui: Api, tmp_path: Path) -> None:
+    # The fixture `page` would fail on the status of the refusal.
+    page = guest
+    page.goto(f"{ui.url}?token={ui.token}")
+    for text in "one", "two", "three":
+        (tmp_path / "file").write_text(text)
+        yard(f"data put pets {tmp_path} --workspace vision")
+    reader = submit("reads", "true", "ann", hold=True, inputs={"pets": {"data": "pets@1"}})
+    assert page.goto("data").status == 200
+    page.get_by_role("link", name="pets").click()
+    expect(page.locator("tbody td:nth-child(2)")).to_have_text(["3", "2", "1"])
+
+    def delete(version: str) -> None:
+        page.get_by_role("button", name="Delete", exact=True).click()
+        page.get_by_role("dialog").get_by_label("Version").select_option(version)
+        page.get_by_role("button", name="Delete data").click()
+
+    delete("pets@2")
+    expect(page.locator("tbody td:nth-child(2)")).to_have_text(["3", "1"])
+    delete("All versions")
+    expect(page.locator("main")).to_contain_text(f"job {reader}")
+    yard(f"cancel {reader}")
+    page.goto("data?workspace=vision&name=pets")
+    delete("All versions")
+    expect(page.get_by_role("status")).to_contain_text("data pets deleted")
+    assert "pets" not in yard("data ls")
+
+
+def test_a_personal_secret_reaches_jobs_and_no_page_or_log(guest: Page, tmp_path: Path) -> None:
+    value = "class&ified"
+    with (tmp_path / "log").open("w") as log, shared_portal(log=log) as (url, _):
+        sign_in(guest, "ann")
+        assert guest.goto(f"{url}secrets").status == 200
+        for name in "not a name", "token":
+            fill(guest, Name=name, Value=f" {value} ")
+            press(guest, "Set secret")
+            assert guest.get_by_label("Value").input_value() == ""
+            assert "ified" not in guest.content() + str(guest.context.storage_state())
+            assert guest.get_by_label("Name").input_value() == ("" if name == "token" else name)
+        secrets = {"TOKEN": {"secret": "token", "as": "env"}}
+        job = submit("uses", f"""[ "$TOKEN" = '{value}' ]""", "ann", secrets=secrets)
+        yard(f"wait {job}")
+        guest.get_by_role("button", name="Delete", exact=True).click()
+        press(guest, "Delete secret")
+        expect(guest.locator("main")).to_contain_text("You have no personal secrets")
+    assert "ified" not in (tmp_path / "log").read_text() + yard("audit --user ann")

@@ -1,6 +1,7 @@
 """Single sign-on against the npm package `oidc-provider`."""
 
 import json
+import re
 import subprocess
 from contextlib import contextmanager
 from types import SimpleNamespace
@@ -12,6 +13,7 @@ from support import (
     TARGET,
     YARD,
     Api,
+    coordinator,
     environment,
     free_port,
     listens,
@@ -23,22 +25,25 @@ from support import (
     until,
     yard,
 )
+from test_admin import fill, press
 
 pytestmark = pytest.mark.slow
 GROUPS = {"cy": ["cv"], "di": ["asr"], "ann": ["asr"], "eve": ["sales"]}
 
 
-@pytest.fixture(scope="module")
-def sso():
-    port = free_port()
-    settings = f"""session_life = "1m"
-        [oidc]
+def oidc_settings(port):
+    return f"""[oidc]
         issuer = "http://127.0.0.1:{port}"
         client_id = "yard"
         client_secret_file = "{secret_file("client", "a secret+with/signs")}"
         groups.cv.roles = ["vision:user"]
         groups.asr.roles = ["speech:user"]"""
-    with shared_portal(settings) as (url, certificate):
+
+
+@pytest.fixture(scope="module")
+def sso():
+    port = free_port()
+    with shared_portal(f'session_life = "1m"\n{oidc_settings(port)}') as (url, certificate):
         yield SimpleNamespace(port=port, url=url, certificate=certificate)
 
 
@@ -71,6 +76,68 @@ def visit(page, address, name, text):
     page.get_by_role("link", name="Sign in with single sign-on").click()
     authenticate(page, name)
     expect(page.locator("main")).to_contain_text(text)
+
+
+def install_portal(root, url, settings):
+    """Installs and configures the service below `root`, and returns its unit's command."""
+    (root / "etc").mkdir(parents=True)
+    for name in "passwd", "group":
+        (root / "etc" / name).touch()
+    yard(f"portal install --root {root} --url {url} --server {coordinator()}")
+    yard(f"service token web --token-file {root}/token")
+    with (root / "etc/yard/portal.toml").open("a") as config:
+        config.write(f'directory = "{root}/state"\ntoken_file = "{root}/token"\n{settings}')
+    unit = (root / "etc/systemd/system/yard-portal.service").read_text()
+    words = re.search("^ExecStart=(.*)", unit, re.MULTILINE)[1].split()
+    return [f"{root}{word}" if word.startswith("/") else word for word in words]
+
+
+# This runs before the fixture `sso` starts, since only one portal is active.
+# The second prefix is also the name of a page.
+@pytest.mark.parametrize(("prefix", "strips_prefix"), [("ml/yard", ""), ("secrets", "/")])
+def test_the_installed_service_behind_nginx_with_a_path_prefix(
+    guest, tmp_path, prefix, strips_prefix
+):
+    front, back, config = free_port(), free_port(), tmp_path / "nginx.conf"
+    sso = SimpleNamespace(port=free_port(), url=f"https://127.0.0.1:{front}/{prefix}/")
+    user = f"fay{front}"
+    key, certificate = tmp_path / "key.pem", tmp_path / "certificate.pem"
+    request = f"""openssl req -x509 -newkey rsa:2048 -nodes -keyout {key} -out {certificate}
+        -subj /CN=proxy -addext subjectAltName=IP:127.0.0.1 -addext basicConstraints=CA:FALSE"""
+    subprocess.run(request.split(), check=True, capture_output=True)
+    config.write_text(f"""daemon off; master_process off; pid nginx.pid; events {{}}
+        http {{ access_log off; server {{ listen 127.0.0.1:{front} ssl;
+        ssl_certificate {certificate}; ssl_certificate_key {key};
+        location /{prefix}/ {{ proxy_pass http://127.0.0.1:{back}{strips_prefix}; }} }} }}""")
+    settings = f'tls = false\nlisten = "127.0.0.1:{back}"\n{oidc_settings(sso.port)}'
+    command = install_portal(tmp_path / "root", sso.url, settings)
+    nginx = running("nginx", "-e", "stderr", "-p", tmp_path, "-c", config)
+    with nginx, running(*command), provider(sso, groups={user: ["cv"]}):
+        until(lambda: listens(front) and sso.url in yard("service ls -o json"))
+        visit(guest, f"{sso.url}secrets", user, "You have no personal secrets")
+        assert guest.url == f"{sso.url}secrets"
+        [cookie] = [it for it in guest.context.cookies() if "yard-session" in it["name"]]
+        assert (cookie["path"], cookie["secure"]) == (f"/{prefix}", True)
+        fill(guest, Name="hub", Value="any")
+        press(guest, "Set secret")
+        guest.get_by_role("button", name="Delete", exact=True).click()
+        press(guest, "Delete secret")
+        expect(guest.get_by_role("status")).to_contain_text("secret hub deleted")
+
+        env = environment(user) | {"SSL_CERT_FILE": str(certificate)}
+        with running(YARD, "login", sso.url, env=env, stderr=subprocess.PIPE) as login:
+            tab = guest.context.browser.new_page()
+            tab.goto(login.stderr.readline().removeprefix("open ").strip())
+            tab.get_by_role("button", name="Continue").click()
+            authenticate(tab, user)
+            assert login.wait(60) == 0, login.stderr.read()
+            tab.close()
+        guest.get_by_role("link", name="Jobs").click()
+        submit(f"live-{front}", "true", user, hold=True)
+        expect(guest.locator("main")).to_contain_text(f"live-{front}")
+        guest.get_by_role("button", name="Sign out").click()
+        expect(guest.locator("h1")).to_have_text("Sign in to Trainyard")
+        assert guest.url.startswith(sso.url)
 
 
 def test_groups_decide_what_a_user_sees_across_a_key_rotation(sso, guest):
@@ -113,6 +180,7 @@ def test_expired_tokens_and_foreign_callbacks_are_refused(sso, guest):
         visit(guest, sso.url, "di", "Overview")
     api("user")
     expect(guest.locator("h1")).to_have_text("Sign in to Trainyard", timeout=120_000)
+    expect(guest.locator("main")).to_contain_text("your sign-in has expired")
     api("user", status=401)
 
 

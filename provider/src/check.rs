@@ -2,7 +2,9 @@
 
 use crate::driver::{Architecture, Driver, NewVm, VmKey};
 use crate::{first_boot, text};
-use yard_core::provision::{FirstBootInputs, PoolCheck, ProviderError, generate_machine_name};
+use yard_core::provision::{
+    FirstBootInputs, PoolCheck, ProviderError, ProviderFailureKind, generate_machine_name,
+};
 use yard_proto::v1::{FindingOutcome, PoolFinding};
 use zeroize::Zeroizing;
 
@@ -157,6 +159,17 @@ pub(crate) async fn run(
     pool_check: &PoolCheck,
     report: &mut CheckReport,
 ) {
+    if pool_check.only_shapes_marker == Some(true) {
+        for shape in &pool_check.settings.shapes {
+            // Other errors say nothing about the shape, and may be gone at the next try.
+            if let Err(error) = driver.describe_shape(&shape.name).await
+                && error.kind == ProviderFailureKind::Invalid
+            {
+                report.add_failure("shape", error.message);
+            }
+        }
+        return;
+    }
     if report.value_or_add_failure("credentials", driver.list(pool_check.cluster).await).is_none() {
         return;
     }

@@ -9,7 +9,6 @@
 //! - [`failure`] defines the error type, which carries an exit code; `outcome` maps a finished job
 //!   to an exit code.
 //! - `error_pages` embeds the manual pages of the error codes, for `yard explain`.
-//! - `secret_value` strips the characters that editors and shells add to a secret.
 //!
 //! Results go to standard output. Messages go to standard error, or to the file that
 //! `YARD_MESSAGE_FILE` names (`message_file`).
@@ -26,7 +25,6 @@ mod message_file;
 mod outcome;
 pub mod output;
 mod output_writer;
-mod secret_value;
 pub mod session;
 mod start;
 mod terminal;

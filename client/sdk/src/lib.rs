@@ -23,7 +23,8 @@
 // - `steps` lists the steps of a job, and connects to the job in order to run a new step.
 // - `metrics` reads the training metrics of jobs, and `usage` reads usage reports.
 // - `local_time` resolves times such as `mon 09:00` in the user's time zone.
-// - `pools` checks changes to managed pools, and `money` parses prices and budgets.
+// - `pools` changes pools, and `money` parses prices and budgets.
+// - `secret_value` strips the characters that editors and shells add to a secret.
 // - `batchai` translates the files of Azure Batch AI.
 #[doc(hidden)]
 pub mod adjust;
@@ -72,6 +73,8 @@ pub mod remove;
 mod required_paths;
 #[doc(hidden)]
 pub mod retry;
+#[doc(hidden)]
+pub mod secret_value;
 #[doc(hidden)]
 pub mod select;
 #[doc(hidden)]

@@ -84,8 +84,15 @@ impl Api {
     ) -> Result<v1::Changed, Refusal> {
         let view = self.view(caller, None).await?;
         let key = resolve_budget_key(&view, &request.key.unwrap_or_default())?;
+        if let BudgetScope::Pool(id) = key.scope
+            && let Some(pool) = view.state.managed_pools.get(&id)
+            && request.settings.is_some()
+            && !pool.settings.is_priced()
+        {
+            return Err(unpriced_pool_error("pool", &view.state.pools[id].name));
+        }
         let settings =
-            request.settings.map(|requested| budget_settings(&view.state, key, &requested));
+            request.settings.map(|requested| budget_settings(&view.state, "webhook", &requested));
         let command = ProvisionCommand::SetBudget(key, settings.transpose()?);
         self.write_and_acknowledge(caller, &request.request_id, Command::Provision(command)).await
     }
@@ -101,23 +108,21 @@ fn resolve_budget_key(view: &View, key: &v1::BudgetKey) -> Result<BudgetKey, Ref
     Ok(BudgetKey { scope, period: yard_convert::budget_period(key)? })
 }
 
-/// Converts the settings of a budget. Refuses a budget for a pool that has no price, and an unknown
-/// webhook.
-fn budget_settings(
+/// The refusal of a budget for the pool `name`, which has no price.
+pub(super) fn unpriced_pool_error(field: &str, name: &str) -> Refusal {
+    let problem = format!(
+        "pool {name} has no price, so it would never reach a budget; first run \
+         `yard pool set {name} --price PRICE`"
+    );
+    Refusal::invalid(field, &problem)
+}
+
+/// Converts the settings of a budget. Refuses an unknown webhook, and names `webhook_field` then.
+pub(super) fn budget_settings(
     state: &State,
-    key: BudgetKey,
+    webhook_field: &str,
     requested: &v1::BudgetSettings,
 ) -> Result<BudgetSettings, Refusal> {
-    if let BudgetScope::Pool(id) = key.scope
-        && state.managed_pools.get(&id).is_some_and(|pool| !pool.settings.is_priced())
-    {
-        let name = &state.pools[id].name;
-        let problem = format!(
-            "pool {name} has no price, so it would never reach a budget; first run \
-             `yard pool set {name} --price PRICE`"
-        );
-        return Err(Refusal::invalid("pool", &problem));
-    }
     let webhooks = &state.outbox.webhooks;
     if !requested.webhook.is_empty() && !webhooks.contains(&requested.webhook) {
         let names: Vec<&str> = webhooks.iter().map(|(name, _)| name.as_str()).collect();
@@ -127,7 +132,10 @@ fn budget_settings(
             format!("use one of: {}", names.join(", "))
         };
         let name: String = requested.webhook.chars().take(SHOWN_NAME_CHARS_MAX).collect();
-        return Err(Refusal::invalid("webhook", &format!("there is no webhook {name:?}; {fix}")));
+        return Err(Refusal::invalid(
+            webhook_field,
+            &format!("there is no webhook {name:?}; {fix}"),
+        ));
     }
     let has_warn_percent = requested.warn_percent > 0;
     Ok(BudgetSettings {

@@ -147,7 +147,7 @@ impl State {
         Ok(emit_created(context, Object::Pool(self.pools.push(name, pool))))
     }
 
-    fn set_pool_settings(
+    pub(super) fn set_pool_settings(
         &mut self,
         context: &mut Context,
         id: PoolId,
@@ -315,7 +315,7 @@ impl State {
     /// Sets the setup script that each node of a pool must run before it takes work. From this
     /// command on, nodes that have not run the script take no new work, even if they have not
     /// received it yet. An identical script is no change, and does not run again.
-    fn set_pool_setup(
+    pub(super) fn set_pool_setup(
         &mut self,
         context: &mut Context,
         id: PoolId,

@@ -6,6 +6,7 @@ use yard_common::id::{JobId, LeaderId, LogIndex, RequestId, TaskId, TaskRange};
 use yard_common::limits::DURATION_MS_MAX;
 
 /// The context of one command while it is applied.
+#[derive(Clone)]
 pub(crate) struct Context {
     /// The command's position in the log.
     pub(crate) log_index: LogIndex,

@@ -163,7 +163,9 @@ impl Command {
                 | ProvisionCommand::RemoveService(_)
                 | ProvisionCommand::SetInstance(..),
             ) => "service",
-            Command::Provision(ProvisionCommand::ConfigurePool { .. }) => "holder",
+            Command::Provision(
+                ProvisionCommand::ConfigurePool { .. } | ProvisionCommand::ChangePool(_),
+            ) => "holder",
             Command::Provision(_) => "machine",
             Command::Portal(_) => "portal",
             Command::Sharing(_) => "scheduling",

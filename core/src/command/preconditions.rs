@@ -141,6 +141,9 @@ pub fn preconditions(command: &Command) -> Preconditions {
         Command::Provision(ProvisionCommand::AddService { kind: ServiceKind::Portal, .. }) => {
             BY_ADMIN.marked_as_new_work().with_required_level(feature::replay::PORTAL)
         }
+        Command::Provision(command @ ProvisionCommand::ChangePool(_)) => {
+            provision_preconditions(command).with_required_level(feature::VERIFIED_RESULTS)
+        }
         Command::Provision(command) if needs_budgets_level(command) => {
             provision_preconditions(command).with_required_level(feature::replay::BUDGETS)
         }
@@ -216,6 +219,10 @@ fn provision_preconditions(command: &ProvisionCommand) -> Preconditions {
         }
         // Not new work: scaling in must be possible even if a coordinator's disk is nearly full.
         ProvisionCommand::ConfigurePool { new_pool_config: None, .. } => BY_OPERATOR,
+        ProvisionCommand::ChangePool(change) => Preconditions {
+            is_new_work: change.is_new || change.setup.is_some(),
+            ..if change.replaces_setup { BY_ADMIN } else { BY_OPERATOR }
+        },
         ProvisionCommand::ConfirmDeleted(_)
         | ProvisionCommand::DeleteUnknownVm(..)
         | ProvisionCommand::SetBudget(..) => BY_OPERATOR,

@@ -1,9 +1,11 @@
 //! Commands about services, managed pools and machines.
 
 use super::{
-    BudgetKey, BudgetSettings, DrainPolicy, FirstBootInputs, MachineResources, Offering,
-    ProviderError, ProvisioningSettings, RebootOrRemovalReason, ServiceInstance, ServiceKind,
+    BudgetKey, BudgetPeriod, BudgetSettings, DrainPolicy, FirstBootInputs, MachineResources,
+    Offering, ProviderError, ProvisioningSettings, RebootOrRemovalReason, ServiceInstance,
+    ServiceKind,
 };
+use crate::command::{PoolConfig, PoolSetupScript};
 use minicbor::{Decode, Encode};
 use yard_common::id::{JobId, MachineId, PoolId, PrincipalId, TokenId, WorkspaceId};
 
@@ -38,7 +40,7 @@ pub enum ProvisionCommand {
         /// If present, the pool is created in the same step, with these general settings. Otherwise
         /// it must exist.
         #[n(1)]
-        new_pool_config: Option<Box<crate::command::PoolConfig>>,
+        new_pool_config: Option<Box<PoolConfig>>,
         /// How the pool gets its machines.
         #[n(2)]
         settings: Box<ProvisioningSettings>,
@@ -107,6 +109,42 @@ pub enum ProvisionCommand {
     /// and the cluster could have generated its name.
     #[n(13)]
     DeleteUnknownVm(#[n(0)] PrincipalId, #[n(1)] Box<str>),
+    /// An operator creates or changes a pool. If a part is rejected, no part takes effect.
+    #[n(14)]
+    ChangePool(#[n(0)] Box<PoolChange>),
+}
+
+/// The parts of a pool that one command changes. An absent part stays unchanged.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
+pub struct PoolChange {
+    /// The name of the pool.
+    #[n(0)]
+    pub pool: String,
+    /// Whether the pool is created. Otherwise it must exist.
+    #[n(1)]
+    pub is_new: bool,
+    /// The general settings.
+    #[n(2)]
+    pub config: Option<PoolConfig>,
+    /// Whether `setup` replaces the setup script, which only an admin may request.
+    #[n(3)]
+    pub replaces_setup: bool,
+    /// The new setup script; `None` removes the script.
+    #[n(4)]
+    pub setup: Option<PoolSetupScript>,
+    /// How the pool gets its machines, as in [`ProvisionCommand::ConfigurePool`].
+    #[n(5)]
+    pub provisioning: Option<ProvisioningSettings>,
+    /// With `provisioning`: the number of machines to order now, even without jobs. `None` keeps
+    /// the number that remains to be ordered.
+    #[n(6)]
+    pub initial_count: Option<u32>,
+    /// With `provisioning`: whether the measured resources of the pool's shapes are discarded.
+    #[n(7)]
+    pub should_remeasure: bool,
+    /// The budgets to set, or to remove if their settings are `None`.
+    #[n(8)]
+    pub budgets: Vec<(BudgetPeriod, Option<BudgetSettings>)>,
 }
 
 /// An order for machines of one shape in one zone.

@@ -33,7 +33,7 @@ pub use budget::{
     Budget, BudgetAlert, BudgetChange, BudgetKey, BudgetLevel, BudgetPeriod, BudgetScope,
     BudgetSettings, Spending,
 };
-pub use command::{NewMachine, Observation, Order, ProvisionCommand};
+pub use command::{NewMachine, Observation, Order, PoolChange, ProvisionCommand};
 pub(crate) use cost::split_by_day;
 pub use cost::{
     Cost, CostKey, CostTable, DAY_MS, MachineActivity, Meter, Payer, UNDATED_DAY, day_of,

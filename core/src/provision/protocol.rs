@@ -69,6 +69,9 @@ pub struct PoolCheck {
     /// The names of all pools that this provider service manages.
     #[n(4)]
     pub provider_pool_names: Vec<String>,
+    /// `Some(true)` if only the shapes need to be checked. An older provider checks everything.
+    #[n(5)]
+    pub only_shapes_marker: Option<bool>,
 }
 
 /// The desired state of one machine.

@@ -12,8 +12,8 @@ use yard_core::command::*;
 use yard_core::lease::{LiftPromises, MarkLost};
 use yard_core::portal::PortalCommand;
 use yard_core::provision::{
-    BudgetKey, BudgetPeriod, BudgetScope, DrainPolicy, ProvisionCommand, RebootOrRemovalReason,
-    ServiceKind,
+    BudgetKey, BudgetPeriod, BudgetScope, DrainPolicy, PoolChange, ProvisionCommand,
+    RebootOrRemovalReason, ServiceKind,
 };
 use yard_core::sharing::SharingCommand;
 
@@ -220,7 +220,9 @@ fn allowed_provision_actors(command: &ProvisionCommand) -> &'static [ActorKey] {
         ProvisionCommand::AddService { .. } | ProvisionCommand::RemoveService(_) => {
             &[CLUSTER_ADMIN]
         }
+        ProvisionCommand::ChangePool(change) if change.replaces_setup => &[CLUSTER_ADMIN],
         ProvisionCommand::ConfigurePool { .. }
+        | ProvisionCommand::ChangePool(_)
         | ProvisionCommand::ConfirmDeleted(_)
         | ProvisionCommand::DeleteUnknownVm(..)
         | ProvisionCommand::SetBudget(..) => &[CLUSTER_ADMIN, CLUSTER_OPERATOR],
@@ -263,6 +265,11 @@ fn provision_commands() -> Vec<Command> {
             BudgetKey { scope: BudgetScope::Pool(pool), period: BudgetPeriod::Day },
             None,
         ),
+        ProvisionCommand::ChangePool(Box::default()),
+        ProvisionCommand::ChangePool(Box::new(PoolChange {
+            replaces_setup: true,
+            ..PoolChange::default()
+        })),
         ProvisionCommand::AcknowledgeAlert(1, None),
         ProvisionCommand::DeleteUnknownVm(service, "gpu-3f9k2m0c7tq1x".into()),
     ];

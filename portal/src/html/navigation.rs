@@ -24,7 +24,7 @@ const fn page(url: &'static str, label: &'static str, access: Access) -> PageLin
     PageLink { url, label, access }
 }
 
-static SECTIONS: [Section; 7] = [
+static SECTIONS: [Section; 8] = [
     Section {
         icon: "M3 3h6v8H3zM12 3h5v4h-5zM12 10h5v7h-5zM3 14h6v3H3z",
         pages: &[page("", "Overview", Access::SignedIn)],
@@ -36,6 +36,14 @@ static SECTIONS: [Section; 7] = [
     Section {
         icon: "M7 3h6M8 3v5l-4.5 9h13L12 8V3M6 13h8",
         pages: &[page("experiments", "Experiments", Access::VIEWER)],
+    },
+    Section {
+        icon: "M4 5c0-2.7 12-2.7 12 0s-12 2.7-12 0v10c0 2.7 12 2.7 12 0V5M4 10c0 2.7 12 2.7 12 0",
+        pages: &[
+            page("data", "Data", Access::USER),
+            page("secrets", "Personal secrets", Access::USER),
+            page("volumes", "Volumes and secrets", Access::USER),
+        ],
     },
     Section {
         icon: "M3 3.5h14v5H3zM3 11.5h14v5H3zM6 6h.5M6 14h.5",
@@ -50,6 +58,7 @@ static SECTIONS: [Section; 7] = [
         pages: &[
             page("quotas", "Quotas", Access::VIEWER),
             page("usage", "Usage", Access::VIEWER),
+            page("costs", "Costs", Access::VIEWER),
             page("queues", "Queues", Access::VIEWER),
             page("reservations", "Reservations", Access::VIEWER),
         ],
@@ -62,7 +71,6 @@ static SECTIONS: [Section; 7] = [
             page("audit", "Audit log", Access::VIEWER),
             page("users", "Users", Access::OPERATOR),
             page("workspaces", "Workspaces", Access::VIEWER),
-            page("volumes", "Volumes and secrets", Access::USER),
             page("token", "API token", Access::SignedIn),
         ],
     },
@@ -86,7 +94,7 @@ impl PageLink {
 
 pub(super) fn sidebar(user: &AuthenticatedUser) -> Markup {
     html! {
-        aside {
+        aside data-user=(user.user.id) {
             a.brand href="./" { img src=(assets::versioned_url("icon.svg")) alt=""; "Trainyard" }
             nav aria-label="Main" {
                 @for section in &SECTIONS {

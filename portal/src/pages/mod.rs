@@ -61,4 +61,5 @@ pub(crate) fn routes() -> Router<Arc<App>> {
         .route("/nodes/{name}", get(nodes::detail_page))
         .merge(admin::routes())
         .route("/usage", get(usage::page))
+        .route("/costs", get(usage::costs_page))
 }

@@ -1,4 +1,4 @@
-//! Validates a user's changes to a pool's budgets, and converts them to API requests.
+//! Validates a user's changes to a pool's budgets, and converts them for the API.
 
 use super::changes::{PoolChanges, invalid_field, parse_micros};
 use crate::error::Result;
@@ -32,40 +32,35 @@ pub(crate) fn budget_of(pool: &v1::Pool, period: BudgetPeriod) -> Option<&v1::Bu
     budgets.find(|budget| budget.key.as_ref().is_some_and(|key| key.period() == period))
 }
 
-pub(super) fn has_any_price(settings: &v1::Provisioning) -> bool {
+fn has_any_price(settings: &v1::Provisioning) -> bool {
     let has_price =
         |shape: &v1::ShapeChoice| shape.price_micros() > 0 || shape.fallback_price_micros() > 0;
     settings.shapes.iter().any(has_price)
 }
 
-/// A request for each budget that changes. `provisioning` has the pool's new settings.
-pub(super) fn requests(
+/// The update of each budget in [`PERIODS`], if it changes. `provisioning` has the pool's new
+/// settings.
+pub(super) fn updates(
     pool: &v1::Pool,
     changes: &PoolChanges,
     provisioning: Option<&v1::Provisioning>,
-) -> Result<Vec<v1::SetBudgetRequest>> {
-    let mut requests = Vec::new();
-    let changes_by_period = [&changes.daily_budget, &changes.monthly_budget];
-    for ((period, field), changes) in PERIODS.into_iter().zip(changes_by_period) {
+) -> Result<[Option<v1::BudgetUpdate>; 2]> {
+    let mut updates = [None, None];
+    for (index, changes) in [&changes.daily_budget, &changes.monthly_budget].into_iter().enumerate()
+    {
         let Some(changes) = changes else { continue };
+        let (period, field) = PERIODS[index];
         let current = budget_of(pool, period).and_then(|budget| budget.settings.as_ref());
         let settings = changes.apply(field, current)?;
-        if settings.as_ref() != current {
-            let key = v1::BudgetKey {
-                pool: pool.name.clone(),
-                period: period.into(),
-                ..Default::default()
-            };
-            requests.push(v1::SetBudgetRequest { key: Some(key), settings, ..Default::default() });
-        }
+        updates[index] = (settings.as_ref() != current).then_some(v1::BudgetUpdate { settings });
     }
-    let sets_budget = requests.iter().any(|request| request.settings.is_some());
+    let sets_budget = updates.iter().flatten().any(|update| update.settings.is_some());
     if sets_budget && !provisioning.is_some_and(has_any_price) {
         let reason = "without a price, the pool would never reach its budget";
         let fix = "give the price of one VM-hour";
         return Err(invalid_field("price", /* value */ "", reason, fix));
     }
-    Ok(requests)
+    Ok(updates)
 }
 
 impl BudgetChanges {

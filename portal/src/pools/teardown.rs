@@ -1,7 +1,6 @@
 //! Stops and deletes pools. As in the CLI, a pool can be deleted only once it has no VMs.
 
 use super::changes::ShrinkAction;
-use super::save::configure_request;
 use super::{get, provisioning};
 use crate::access::Access;
 use crate::actions::{Outcome, success_outcome};
@@ -37,10 +36,9 @@ pub(crate) async fn stop(
     };
     let mut settings = v1::Provisioning { min: 0, max: 0, ..old_settings.clone() };
     settings.set_running(body.running.into());
-    let candidates = pools::removal_candidates(caller, name, managed, settings.max).await?;
-    caller.client.configure_pool(configure_request(name, &settings)).await?;
-    let removals = pools::wait_for_removals(caller, name, &settings, &candidates).await?;
-    caller.add_warnings(removals.summary);
+    let provisioning = Some(settings);
+    let request = v1::ChangePoolRequest { pool: name.into(), provisioning, ..Default::default() };
+    caller.add_warnings(pools::change_pool(caller, Some(managed), request).await?.removals.summary);
     let provider_problem = managed_pool::no_provider_problem(managed);
     caller.add_warnings(provider_problem.map(|(problem, fix)| format!("{problem}; {fix}")));
     let v1::Provisioning { min, max, .. } = old_settings;

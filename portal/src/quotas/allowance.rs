@@ -1,6 +1,6 @@
 //! The quotas, queues and GPUs that are open to one workspace.
 
-use super::{GpuSupply, OwnUsage, Quota, Route, supply};
+use super::{GpuSupply, OwnUsage, Quota, Resource, Route, Scope, supply};
 use crate::app::AuthenticatedUser;
 use crate::error::Result;
 use crate::queries;
@@ -77,6 +77,22 @@ impl Allowance {
                 .collect()
         });
         Allowance { queues, team_quotas, team_and_user_quotas, routes, supplies }
+    }
+
+    /// An exhausted quota on jobs, if `quotas` refuse every submission in every queue.
+    pub(crate) fn refusing_quota<'a>(&self, quotas: &'a [Quota]) -> Option<&'a Quota> {
+        let refusal_in = |queue: &v1::Queue| {
+            quotas.iter().find(|quota| {
+                let applies = match &quota.scope {
+                    Scope::Workspace | Scope::User => true,
+                    Scope::Queue(name) | Scope::UserInQueue(name) => *name == queue.name,
+                };
+                let limits_jobs =
+                    matches!(quota.resource, Resource::UnfinishedJobs | Resource::JobBytes);
+                applies && limits_jobs && quota.remaining() == 0
+            })
+        };
+        self.queues.iter().map(refusal_in).collect::<Option<Vec<_>>>()?.first().copied()
     }
 
     /// The team's quotas, plus the viewer's per-user quotas if the viewer can submit.

@@ -134,10 +134,12 @@ fn joined_machine_state(state: &State, node: &Node) -> MachineState {
         MachineState::Setup
     } else if node.is_unhealthy {
         MachineState::Unhealthy
-    } else if node.is_idle() {
-        MachineState::Idle
-    } else {
+    } else if !node.is_idle() {
         MachineState::Busy
+    } else if node.drain.as_ref().is_some_and(|drain| drain.starts_at_ms <= state.now_ms()) {
+        MachineState::Drained
+    } else {
+        MachineState::Idle
     }
 }
 

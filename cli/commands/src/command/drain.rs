@@ -62,6 +62,9 @@ pub(super) async fn drain(session: &Session, args: &DrainArgs) -> Result<(), Fai
         let node_after = response.node.unwrap_or_default();
         let effect = describe_effect_on_jobs(delay_ms, evict_after_ms);
         print_effect_on_jobs(&node_before, &node_after.job_ids, &effect);
+        if let Some(machine) = &response.machine {
+            print_message(&format!("note: {}", view::vm::drain_note(machine)));
+        }
         if args.evict && delay_ms == 0 {
             kill_or_report_stopping_jobs(session, &node_after, &now, args.force).await?;
         }

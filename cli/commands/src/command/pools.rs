@@ -14,8 +14,7 @@ use yard_present::view::access::DEFAULT_WORKSPACE;
 use yard_present::view::{self, managed_pool};
 use yard_proto::v1;
 use yard_sdk::pools::{
-    changes_affecting_only_new_machines, count_staying_machines, has_undescribed_shape,
-    rejected_shape, removal_candidates, wait_for_shape_descriptions,
+    change_pool, has_undescribed_shape, rejected_shape, wait_for_shape_descriptions,
 };
 
 /// How long to wait for the first node's check of a new default image.
@@ -44,19 +43,9 @@ pub(crate) async fn run_pool_command(
             pools.iter().for_each(print_image_warnings);
         }
         PoolCommand::Show { pool } => show(session, pool).await?,
-        PoolCommand::Create(args) => {
-            create(session, args).await?;
-            print_volume_access_note(args);
-            pool_lease::warn_about_ineffective_times(session, args).await;
-            check_fallback_prices(session, args).await?;
-            pool_networks::report_restrictions(session, args).await?;
-        }
+        PoolCommand::Create(args) => save(session, args, /* current */ None).await?,
         PoolCommand::Set(args) => {
-            update(session, args).await?;
-            print_volume_access_note(args);
-            pool_lease::warn_about_ineffective_times(session, args).await;
-            check_fallback_prices(session, args).await?;
-            pool_networks::report_restrictions(session, args).await?;
+            save(session, args, Some(get_pool(session, &args.pool).await?)).await?;
             wait_for_image_check(session, args).await?;
         }
         PoolCommand::Check { pool } => return check_pool(session, pool).await,
@@ -65,8 +54,9 @@ pub(crate) async fn run_pool_command(
         PoolCommand::Rm { pool } => {
             let managed_details = get_pool(session, pool).await?.managed;
             let had_budget = super::spending::pool_has_budget(session, pool).await;
-            if let Err(failure) = remove_pool(session, pool).await {
-                return Err(with_hint_to_delete_machines(session, pool, failure).await);
+            let request = v1::RemovePoolRequest { pool: pool.clone(), ..Default::default() };
+            if let Err(error) = session.client.remove_pool(request).await {
+                return Err(with_hint_to_delete_machines(session, pool, error.into()).await);
             }
             print_message(&format!("pool {pool} removed"));
             if let Some(note) = super::spending::removed_budget_note(had_budget) {
@@ -175,130 +165,64 @@ async fn wait_for_image_check(session: &Session, args: &PoolArgs) -> Result<(), 
     }
 }
 
-async fn create(session: &Session, args: &PoolArgs) -> Result<(), Failure> {
+/// Creates a pool if `current` is `None`, and otherwise changes it.
+async fn save(
+    session: &Session,
+    args: &PoolArgs,
+    current: Option<v1::Pool>,
+) -> Result<(), Failure> {
     let pool = &args.pool;
-    let settings = apply_pool_flags(v1::PoolSettings::default(), args)?;
-    let Some(new_provisioning) =
-        provisioning::apply_provisioning_flags(pool, None, &args.provisioning)?
-    else {
-        let name = pool.clone();
-        let settings = Some(settings);
-        let request = v1::CreatePoolRequest { pool: name, settings, ..Default::default() };
-        session.client.create_pool(request).await?;
-        setup::update_setup(session, args).await?;
-        print_message(&format!("pool {pool} created"));
-        return Ok(());
-    };
-    let initial_count = args.provisioning.initial.unwrap_or(0);
-    // No machine may start a job before the setup script is set. So a pool with a script is created
-    // with a maximum of 0 machines, and gets its real size afterwards.
-    let has_setup_flags = setup::has_setup_flags(&args.setup);
-    let without_machines = v1::Provisioning { min: 0, max: 0, ..new_provisioning.clone() };
-    let request = v1::ConfigurePoolRequest {
-        pool: pool.clone(),
-        create: Some(settings),
-        provisioning: Some(if has_setup_flags {
-            without_machines
-        } else {
-            new_provisioning.clone()
-        }),
-        initial: if has_setup_flags { 0 } else { initial_count },
-        ..v1::ConfigurePoolRequest::default()
-    };
-    session.client.configure_pool(request).await?;
-    if has_setup_flags {
-        let finish_setup = async {
-            setup::update_setup(session, args).await?;
-            set_provisioning(session, pool, &new_provisioning, initial_count).await
-        };
-        if let Err(failure) = finish_setup.await {
-            if remove_pool(session, pool).await.is_err() {
-                print_message(&format!(
-                    "note: pool {pool} was created with --max 0; use `yard pool set`"
-                ));
-            }
-            return Err(failure);
-        }
-    }
-    print_message(&format!("pool {pool} created"));
-    report_provisioning(session, args).await
-}
-
-async fn update(session: &Session, args: &PoolArgs) -> Result<(), Failure> {
-    let pool = &args.pool;
-    let current_pool = get_pool(session, &args.pool).await?;
-    let current_settings = current_pool.settings.unwrap_or_default();
-    let managed = current_pool.managed;
-    let settings = apply_pool_flags(current_settings.clone(), args)?;
+    let is_new = current.is_none();
+    let v1::Pool { settings, managed, setup: old_setup, .. } = current.unwrap_or_default();
+    let old_settings = settings.unwrap_or_default();
+    let settings = apply_pool_flags(old_settings.clone(), args)?;
     let old_provisioning = managed.as_ref().and_then(|managed| managed.settings.as_ref());
     let new_provisioning =
         provisioning::apply_provisioning_flags(pool, old_provisioning, &args.provisioning)?;
-    let has_setup_flags = setup::has_setup_flags(&args.setup);
-    let has_other_updates = has_setup_flags || new_provisioning.is_some();
-    if settings != current_settings || !has_other_updates {
-        let name = pool.clone();
-        let settings = Some(settings);
-        let request = v1::SetPoolRequest { pool: name, settings, ..Default::default() };
-        session.client.set_pool(request).await?;
-    }
-    setup::update_setup(session, args).await?;
+    let setup_update = setup::requested_update(old_setup.as_ref(), &args.setup)?;
+    let setup_note = setup_update.as_ref().and_then(|update| setup::note(pool, old_setup, update));
     // A new setup script may fix the failures that opened the circuit breaker. So send the
     // provisioning settings even if they are unchanged, which makes the pool order machines again.
     let may_fix_failures =
-        has_setup_flags && managed.as_ref().is_some_and(has_provisioning_failures);
-    let Some(new_provisioning) =
-        new_provisioning.or_else(|| old_provisioning.filter(|_| may_fix_failures).cloned())
-    else {
-        print_message(&format!("pool {pool} updated"));
-        return Ok(());
-    };
-    let machine_count = managed.as_ref().map_or(0, count_staying_machines);
-    let removal_candidates = match managed.as_ref().filter(|_| args.provisioning.max.is_some()) {
-        Some(managed) => removal_candidates(session, pool, managed, new_provisioning.max).await?,
-        None => Vec::new(),
-    };
-    let remaining_initial_count =
-        managed.as_ref().map_or(0, |managed| managed.initial.min(new_provisioning.max));
-    let request = v1::ConfigurePoolRequest {
+        setup_update.is_some() && managed.as_ref().is_some_and(has_provisioning_failures);
+    let new_provisioning =
+        new_provisioning.or_else(|| old_provisioning.filter(|_| may_fix_failures).cloned());
+    let request = v1::ChangePoolRequest {
         pool: pool.clone(),
-        provisioning: Some(new_provisioning.clone()),
-        initial: args.provisioning.initial.unwrap_or(remaining_initial_count),
+        create: is_new,
+        settings: (settings != old_settings).then_some(settings),
+        setup: setup_update,
+        provisioning: new_provisioning.clone(),
+        initial: args.provisioning.initial,
         // `--reset-backoff` also discards the measured resources of the shapes, which may stem from
         // a faulty image.
         remeasure: args.provisioning.reset_backoff,
-        ..v1::ConfigurePoolRequest::default()
+        ..v1::ChangePoolRequest::default()
     };
-    session.client.configure_pool(request).await?;
-    print_message(&format!("pool {pool} updated"));
-    let changed_settings = old_provisioning
-        .map(|old_provisioning| {
-            changes_affecting_only_new_machines(old_provisioning, &new_provisioning)
-        })
-        .unwrap_or_default();
-    if machine_count > 0 && !changed_settings.is_empty() {
-        print_message(&format!(
-            "note: the change of {} applies only to new machines, and the pool has {}; replace \
-             one with `yard machine rm MACHINE`",
-            changed_settings.join(", "),
-            text::count(machine_count.into(), "machine")
-        ));
+    let effects = change_pool(session, managed.as_ref(), request).await?;
+    setup_note.iter().for_each(|note| print_message(note));
+    print_message(&format!("pool {pool} {}", if is_new { "created" } else { "updated" }));
+    effects.note.iter().for_each(|note| print_message(&format!("note: {note}")));
+    if let Some((old, new)) = old_provisioning.zip(new_provisioning.as_ref()) {
+        provisioning::unpriced_shape_warnings(pool, old, new)
+            .iter()
+            .for_each(|it| print_message(it));
     }
-    if let Some(old_provisioning) = old_provisioning {
-        for warning in
-            provisioning::unpriced_shape_warnings(pool, old_provisioning, &new_provisioning)
-        {
-            print_message(&warning);
-        }
+    scale::print_removals(pool, &effects.removals);
+    if new_provisioning.is_some() {
+        report_provisioning(session, args).await?;
     }
-    scale::report_removals(session, pool, &new_provisioning, &removal_candidates).await?;
-    report_provisioning(session, args).await
+    print_volume_access_note(args);
+    pool_lease::warn_about_ineffective_times(session, args).await;
+    check_fallback_prices(session, args).await?;
+    pool_networks::report_restrictions(session, args).await
 }
 
 /// Prints the size and the shapes of a managed pool that was just configured, and warnings about
 /// its settings.
 ///
 /// # Errors
-/// If the provider rejects a shape that the command line named.
+/// If the provider rejects a shape that the command line named, and could not check it earlier.
 async fn report_provisioning(session: &Session, args: &PoolArgs) -> Result<(), Failure> {
     let name = &args.pool;
     let pool = wait_for_shape_descriptions(session, &args.pool).await?;
@@ -345,12 +269,6 @@ fn has_provisioning_failures(pool: &v1::ManagedPool) -> bool {
         .as_ref()
         .is_some_and(|waste| waste.cause != i32::from(v1::BreakerCause::Unspecified));
     pool.failures > 0 || is_breaker_tripped || !pool.failed_gangs.is_empty()
-}
-
-async fn remove_pool(session: &Session, pool: &str) -> Result<(), Failure> {
-    let request = v1::RemovePoolRequest { pool: pool.into(), ..Default::default() };
-    session.client.remove_pool(request).await?;
-    Ok(())
 }
 
 /// If `failure` is the refusal to remove a pool that still has machines, replaces its message and

@@ -12,7 +12,7 @@ use yard_client::Client;
 use yard_present::text;
 use yard_present::view::{managed_pool, vm};
 use yard_proto::v1::{self, MachineState};
-use yard_sdk::pools::{count_staying_machines, removal_candidates, wait_for_removals};
+use yard_sdk::pools::{Removals, count_staying_machines, removal_candidates, wait_for_removals};
 
 /// The time between two requests while waiting.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -56,7 +56,7 @@ pub(super) async fn scale(session: &Session, args: &ScaleArgs) -> Result<(), Fai
         "pool {name} is now {}; to autoscale again: yard pool set {name} --min {min} --max {max}",
         managed_pool::describe_size(&settings)
     ));
-    report_removals(session, name, &settings, &candidates).await?;
+    print_removals(name, &wait_for_removals(session, name, &settings, &candidates).await?);
     let should_wait = args.wait_args.wait;
     if should_wait {
         return wait_for_size(session, args, &pool).await;
@@ -87,15 +87,7 @@ pub(super) async fn list_machines(
 }
 
 /// Prints how many machines a lower maximum removes, and what happens to their jobs.
-/// `candidates` are the machines that may be removed, from [`removal_candidates`]. Call that
-/// function before lowering the maximum, since a stopped job leaves its machine quickly.
-pub(super) async fn report_removals(
-    session: &Session,
-    pool: &str,
-    settings: &v1::Provisioning,
-    candidates: &[v1::Machine],
-) -> Result<(), Failure> {
-    let removals = wait_for_removals(session, pool, settings, candidates).await?;
+pub(super) fn print_removals(pool: &str, removals: &Removals) {
     if let Some(summary) = &removals.summary {
         print_message(summary);
     }
@@ -104,10 +96,9 @@ pub(super) async fn report_removals(
             "note: the pool is still above its maximum; see `yard pool show {pool}`"
         ));
     }
-    Ok(())
 }
 
-/// Waits until the pool has exactly the requested number of machines, and all of them accept jobs.
+/// Waits until the pool has exactly the requested number of machines, and all of them are ready.
 async fn wait_for_size(
     session: &Session,
     args: &ScaleArgs,
@@ -127,7 +118,9 @@ async fn wait_for_size(
             print_message(&format!("warning: {}", managed_pool::describe_error(error)));
         }
         known_errors.clone_from(&pool.errors);
-        let is_ready = |state| matches!(state, MachineState::Idle | MachineState::Busy);
+        let is_ready = |state| {
+            matches!(state, MachineState::Idle | MachineState::Busy | MachineState::Drained)
+        };
         let machine_count = managed_pool::count_machines(&pool, |_| true);
         let ready_count = managed_pool::count_machines(&pool, is_ready);
         if ready_count == count && machine_count == count {

@@ -3,18 +3,18 @@
 use super::references;
 use crate::args::SecretCommand;
 use crate::failure::Failure;
+use crate::input;
 use crate::output::print_message;
 use crate::session::{Session, fetch_all_pages};
 use crate::terminal::EchoGuard;
-use crate::{input, secret_value};
 use std::io::{self, BufRead, IsTerminal};
 use std::path::Path;
 use yard_common::limits::SECRET_BYTES_MAX;
 use yard_present::view;
 use yard_proto::v1;
 use yard_proto::v1::get_references_request::Target;
-use yard_sdk::ErrorKind;
 use yard_sdk::pages::Rows;
+use yard_sdk::{ErrorKind, secret_value};
 
 /// Runs a subcommand of `yard secret`.
 pub(crate) async fn secret(session: &Session, command: &SecretCommand) -> Result<u8, Failure> {

@@ -1,7 +1,6 @@
 //! The setup script that the nodes of a pool run before they accept jobs, and its log.
 
-use super::pools::get_pool;
-use crate::args::{PoolArgs, SetupArgs};
+use crate::args::SetupArgs;
 use crate::failure::Failure;
 use crate::output::print_message;
 use crate::session::Session;
@@ -14,33 +13,34 @@ use yard_proto::v1;
 /// coordinator checks the length of the decoded script.
 const SCRIPT_FILE_BYTES_MAX: usize = 8 * SETUP_SCRIPT_BYTES_MAX;
 
-/// Updates the setup of a pool, if any setup flag is given.
-pub(super) async fn update_setup(session: &Session, args: &PoolArgs) -> Result<(), Failure> {
-    let pool = &args.pool;
-    let flags = &args.setup;
+/// The change that the flags make to a pool's `current` setup; `None` if no setup flag is given.
+pub(super) fn requested_update(
+    current: Option<&v1::PoolSetup>,
+    flags: &SetupArgs,
+) -> Result<Option<v1::SetupUpdate>, Failure> {
     if !has_setup_flags(flags) {
-        return Ok(());
+        return Ok(None);
     }
-    let current_status = get_pool(session, pool).await?.setup;
-    let had_setup = current_status.is_some();
-    let setup = apply_flags(current_status.and_then(|status| status.setup), had_setup, flags)?;
-    let has_setup = setup.is_some();
-    let request =
-        v1::SetPoolSetupRequest { pool: pool.clone(), setup, ..v1::SetPoolSetupRequest::default() };
-    session.client.set_pool_setup(request).await?;
-    match (had_setup, has_setup) {
-        (_, true) => print_message(&format!(
-            "the pool's nodes accept new jobs once they have run the setup; see `yard pool \
-             show {pool}`"
-        )),
-        (true, false) => print_message("the pool's nodes now accept jobs without a setup"),
-        (false, false) => {}
+    let script = current.and_then(|status| status.setup.clone());
+    Ok(Some(v1::SetupUpdate { setup: apply_flags(script, current.is_some(), flags)? }))
+}
+
+/// The effect of an update on the nodes of a pool that had the setup `old`.
+pub(super) fn note(
+    pool: &str,
+    old: Option<v1::PoolSetup>,
+    update: &v1::SetupUpdate,
+) -> Option<String> {
+    if update.setup.is_none() {
+        return old.map(|_| "the pool's nodes now accept jobs without a setup".into());
     }
-    Ok(())
+    Some(format!(
+        "the pool's nodes accept new jobs once they have run the setup; see `yard pool show {pool}`"
+    ))
 }
 
 /// Whether any setup flag is given.
-pub(super) fn has_setup_flags(flags: &SetupArgs) -> bool {
+fn has_setup_flags(flags: &SetupArgs) -> bool {
     flags.no_setup
         || flags.setup.is_some()
         || flags.setup_command.is_some()

@@ -157,12 +157,7 @@ pub(super) fn removed_budget_note(had_budget: Result<bool, Failure>) -> Option<S
 /// A warning if a cost report omits VMs, or may do so.
 fn unknown_vms_warning(services: Result<v1::ListServicesResponse, Failure>) -> Option<String> {
     match services {
-        Ok(response) => {
-            let has_unknown_vms =
-                response.services.iter().any(|service| !service.unknown_machines.is_empty());
-            let text = "the cost omits VMs that the cluster has no record of; see `yard doctor`";
-            has_unknown_vms.then(|| text.into())
-        }
+        Ok(response) => cost::unknown_vms_warning(&response.services),
         Err(Failure { diagnostic: Diagnostic { message, .. }, .. }) => Some(format!(
             "cannot check whether the cost omits VMs that the cluster has no record of: {message}"
         )),

@@ -114,7 +114,8 @@ impl From<&v1::ManagedPool> for ManagedPool {
 /// `Deleted`, has a key even if its count is 0.
 fn machine_counts(pool: &v1::ManagedPool) -> BTreeMap<String, u32> {
     let known_states = v1::MachineState::Requested as i32..=v1::MachineState::Deleting as i32;
-    let zero_counts = known_states.map(|state| (state, 0));
+    let zero_counts =
+        known_states.chain([v1::MachineState::Drained.into()]).map(|state| (state, 0));
     let reported_counts = pool.machines.iter().map(|machines| (machines.state, machines.count));
     let to_name_and_count =
         |(state, count): (i32, u32)| (text::machine_state(state).to_lowercase(), count);

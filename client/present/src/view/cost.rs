@@ -90,6 +90,13 @@ pub fn notes(report: &v1::GetCostsResponse) -> Vec<String> {
     notes
 }
 
+/// A warning if a provider has VMs that no cost report includes.
+pub fn unknown_vms_warning(services: &[v1::Service]) -> Option<String> {
+    let has_unknown_vms = services.iter().any(|service| !service.unknown_machines.is_empty());
+    let text = "the cost omits VMs that the cluster has no record of; see `yard doctor`";
+    has_unknown_vms.then(|| text.into())
+}
+
 /// Formats a duration as hours with six decimal places.
 fn format_precise_hours(duration_ms: u64) -> String {
     let microhours = u128::from(duration_ms) * 1_000_000 / 3_600_000;

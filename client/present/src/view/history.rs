@@ -132,7 +132,8 @@ pub fn price_note(report: &v1::UsageReportResponse) -> Option<String> {
         amounts.priced_cpu_hours > 0.0 && amounts.priced_cpu_hours < 0.999 * amounts.cpu_hours
     };
     let needs_note = report.rows.iter().filter_map(|row| row.amounts).any(is_partly_priced);
-    needs_note.then(|| "note: the cost leaves out nodes without a price; see --by pool".into())
+    let note = "note: the cost leaves out nodes without a price; group by pool to find them";
+    needs_note.then(|| note.into())
 }
 
 /// The listing of experiments.

@@ -111,7 +111,8 @@ fn describe_measurement(status: &v1::ShapeStatus) -> String {
     }
 }
 
-fn describe_resources(resources: &v1::ShapeResources) -> String {
+/// The CPUs, memory, disk and GPUs of a shape.
+pub fn describe_resources(resources: &v1::ShapeResources) -> String {
     let amounts = resources.amounts.unwrap_or_default();
     let plural = if amounts.cpu_milli == 1_000 { "" } else { "s" };
     let mut parts = vec![
@@ -257,7 +258,7 @@ fn exhausted_budget_findings(pool: &v1::ManagedPool) -> impl Iterator<Item = Fin
     })
 }
 
-/// Every problem that prevents a pool from getting machines, each with its fix.
+/// Every problem that prevents a pool from getting or removing machines, each with its fix.
 pub fn problems_with_fixes(pool_name: &str, pool: &v1::ManagedPool) -> Vec<(String, String)> {
     let describe_backoff = |backoff: &v1::OfferingBackoff| {
         let error = backoff.error.as_ref().map(vm::describe_provider_error).unwrap_or_default();
@@ -279,7 +280,14 @@ pub fn problems_with_fixes(pool_name: &str, pool: &v1::ManagedPool) -> Vec<(Stri
         .chain(pool_waste::findings(pool_name, pool))
         .chain(pool_waste::faulty_image_findings(pool_name, pool));
     let findings = findings.map(|Finding { problem, fix }| (problem, fix));
-    let pool_problems = no_provider_problem(pool).into_iter().chain(findings);
+    let drained_count = count_machines(pool, |state| state == v1::MachineState::Drained);
+    let drained_problem = (drained_count > 0).then(|| {
+        let machines = text::count(drained_count.into(), "drained machine");
+        let problem = format!("pool {pool_name} keeps and pays for {machines}");
+        (problem, "undrain the node, or delete its VM with `yard machine rm MACHINE`".into())
+    });
+    let pool_problems =
+        no_provider_problem(pool).into_iter().chain(findings).chain(drained_problem);
     pool_problems.chain(pool.backoffs.iter().map(describe_backoff)).collect()
 }
 

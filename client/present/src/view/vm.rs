@@ -61,11 +61,12 @@ fn row(machine: &v1::Machine, now: &v1::Stamp) -> Row {
     ];
     let tone = match machine.state() {
         MachineState::Idle | MachineState::Busy => Tone::Good,
-        // `Tone::Busy` marks a transition that is in progress.
+        // `Tone::Busy` marks a transition that is in progress, or that an operator must finish.
         MachineState::Requested
         | MachineState::Booting
         | MachineState::Setup
-        | MachineState::Draining => Tone::Busy,
+        | MachineState::Draining
+        | MachineState::Drained => Tone::Busy,
         MachineState::Unhealthy | MachineState::Rebooting => Tone::Bad,
         MachineState::Deleting | MachineState::Deleted | MachineState::Unspecified => Tone::Dim,
     };
@@ -87,11 +88,21 @@ pub fn is_kept_for_unsaved_data(machine: &v1::Machine) -> bool {
     machine.unsaved.is_some() && !is_being_removed(machine.state())
 }
 
-/// Why a machine is being removed, or why it was last rebooted; empty if neither applies.
+/// The note for an operator who drains the node of this machine.
+pub fn drain_note(machine: &v1::Machine) -> String {
+    format!(
+        "the node's VM keeps running and costing money, even if it is idle; `yard machine rm {}` \
+         deletes it",
+        machine.name
+    )
+}
+
+/// Why a machine is kept or being removed, or why it was last rebooted; otherwise empty.
 fn state_reason(machine: &v1::Machine) -> String {
     let reason = describe_reason(machine.reason, machine.error.as_ref());
     match machine.state() {
         state if is_being_removed(state) || state == MachineState::Rebooting => reason,
+        MachineState::Drained => "kept until you undrain or remove it".into(),
         _ if machine.reboots > 0 && !reason.is_empty() => format!("was rebooted: {reason}"),
         _ => String::new(),
     }

@@ -1,25 +1,55 @@
 //! Turns a command into an audit record. Each recorded field is selected explicitly, so that no
 //! secret reaches the audit log.
 
+use super::settings;
 use crate::limits::AUDIT_TEXT_BYTES_MAX;
 use yard_common::format_duration;
 use yard_common::id::{JobId, WorkspaceId};
+use yard_convert::ToProto;
+use yard_coordinator_consensus::raft::AppliedEntry;
 use yard_core::command::{
-    AccessCommand, Actor, ClusterCommand, Command, ConfigCommand, Envelope, Interaction,
-    JobAdjustment, JobCommand, NodeCommand, Object, QuotaScope, Rejection, Reply, Role, RoleGrant,
+    AccessCommand, Actor, ClusterCommand, Command, ConfigCommand, DrainSchedule, Envelope,
+    Interaction, JobCommand, NodeCommand, Object, QuotaScope, Rejection, Reply, Role, RoleGrant,
     TokenScope,
 };
 use yard_core::portal::{PortalCommand, RoleSource};
-use yard_core::provision::{BudgetPeriod, ProvisionCommand};
+use yard_core::provision::ProvisionCommand;
 use yard_core::sharing::SharingCommand;
 use yard_core::state::State;
+use yard_present::text;
 use yard_proto::v1::AuditRecord;
+
+/// Builds the audit record, if any, of each command of a log entry, given the state before it.
+#[must_use]
+pub fn build_audit_records(state: &State, entry: &AppliedEntry) -> Vec<Option<AuditRecord>> {
+    // The states between an entry's commands are not kept. Compute them again if a record needs
+    // them, since two commands may configure the same object.
+    let mut commands = entry.commands.iter();
+    let configures = commands.any(|(_, command, _)| settings::of_target(state, command).is_some());
+    let mut copy = configures.then(|| state.clone());
+    let mut records = Vec::new();
+    for (envelope, command, outcome) in &entry.commands {
+        let mut record = build_audit_record(state, envelope, command, &outcome.reply);
+        if let Some(copy) = &mut copy {
+            let old = settings::of_target(copy, command);
+            let _ = copy.apply_or_refuse(entry.index, envelope, command);
+            if let Some(record) = record.as_mut().filter(|_| outcome.reply.is_ok())
+                && let Some((old, new)) = old.zip(settings::of_target(copy, command))
+            {
+                let is_new = matches!(outcome.reply, Ok(Reply::Created(_)));
+                let changes = if is_new { new.list() } else { new.changes_from(&old) };
+                record.detail = join_details([changes, std::mem::take(&mut record.detail)]);
+            }
+        }
+        records.push(record);
+    }
+    records
+}
 
 /// Builds the audit record of a command, given the state before it was applied. Returns `None` for
 /// commands that are not audited, mainly those that the cluster issues on its own. A successful
 /// request gets one record even if the client retries it. A rejected one gets a record per try.
-#[must_use]
-pub fn build_audit_record(
+fn build_audit_record(
     state: &State,
     envelope: &Envelope,
     command: &Command,
@@ -81,7 +111,7 @@ fn is_duplicate_or_stale(
     }
 }
 
-fn truncate_text(text: &str) -> String {
+pub(super) fn truncate_text(text: &str) -> String {
     text[..text.floor_char_boundary(AUDIT_TEXT_BYTES_MAX)].into()
 }
 
@@ -92,6 +122,24 @@ fn audit_record(action: &str, object: &str, detail: &str) -> AuditRecord {
         detail: truncate_text(detail),
         ..AuditRecord::default()
     }
+}
+
+fn join_details<const N: usize>(details: [String; N]) -> String {
+    details.into_iter().filter(|detail| !detail.is_empty()).collect::<Vec<_>>().join("; ")
+}
+
+fn drain_detail(DrainSchedule { delay_ms, grace_ms, reason }: &DrainSchedule) -> String {
+    let start = (*delay_ms > 0).then(|| format!("starts in {}", format_duration(*delay_ms)));
+    let effect = match grace_ms {
+        None => "wait".into(),
+        Some(0) => "requeue".into(),
+        Some(grace_ms) => format!("requeue after {}", format_duration(*grace_ms)),
+    };
+    join_details([
+        start.unwrap_or_default(),
+        format!("running jobs: {effect}"),
+        reason_detail(reason),
+    ])
 }
 
 fn reason_detail(reason: &str) -> String {
@@ -114,17 +162,8 @@ fn describe_job_command(command: &JobCommand, reply: Option<&Reply>) -> AuditRec
             }
         }
         JobCommand::Replace { job, .. } => job_record("replace", job, ""),
-        JobCommand::Adjust {
-            job,
-            adjustment: JobAdjustment { priority, time_limit_ms, running_max, force_marker },
-        } => {
-            let changes = [
-                priority.map(|priority| format!("priority: {priority}")),
-                time_limit_ms.map(|limit_ms| format!("time limit: {}", format_duration(limit_ms))),
-                running_max.map(|running_max| format!("max running: {running_max}")),
-                force_marker.map(|_| "forced".to_string()),
-            ];
-            job_record("set", job, &changes.into_iter().flatten().collect::<Vec<_>>().join(", "))
+        JobCommand::Adjust { job, adjustment } => {
+            job_record("set", job, adjustment.force_marker.map_or("", |_| "forced"))
         }
         JobCommand::Cancel { job, tasks: None, reason } => {
             job_record("cancel", job, &reason_detail(reason))
@@ -150,7 +189,7 @@ fn describe_job_command(command: &JobCommand, reply: Option<&Reply>) -> AuditRec
     }
 }
 
-fn roles_detail(state: &State, grants: &[RoleGrant], unix_login: Option<&str>) -> String {
+pub(super) fn roles_text(state: &State, grants: &[RoleGrant]) -> String {
     let describe_grant = |grant: &RoleGrant| {
         let role_name = match grant.role {
             Role::Viewer => "viewer",
@@ -162,12 +201,13 @@ fn roles_detail(state: &State, grants: &[RoleGrant], unix_login: Option<&str>) -
             .workspace
             .map_or(role_name.into(), |id| format!("{role_name} {}", workspace_detail(state, id)))
     };
+    grants.iter().map(describe_grant).collect::<Vec<String>>().join(", ")
+}
+
+fn roles_detail(state: &State, grants: &[RoleGrant], unix_login: Option<&str>) -> String {
     let login_suffix =
         unix_login.map(|login| format!("; Unix account: {login}")).unwrap_or_default();
-    format!(
-        "roles: {}{login_suffix}",
-        grants.iter().map(describe_grant).collect::<Vec<String>>().join(", ")
-    )
+    format!("roles: {}{login_suffix}", roles_text(state, grants))
 }
 
 fn describe_portal_command(
@@ -226,11 +266,7 @@ fn describe_access_command(state: &State, command: &AccessCommand) -> AuditRecor
             &format!("user {name}"),
             &roles_detail(state, grants, unix_login.as_deref()),
         ),
-        AccessCommand::SetUser { user, unix_login, grants } => object_record(
-            "set",
-            Object::User(*user),
-            &roles_detail(state, grants, unix_login.as_deref()),
-        ),
+        AccessCommand::SetUser { user, .. } => object_record("set", Object::User(*user), ""),
         AccessCommand::DisableUser { user, is_disabled } => {
             object_record(if *is_disabled { "disable" } else { "enable" }, Object::User(*user), "")
         }
@@ -278,6 +314,15 @@ fn describe_access_command(state: &State, command: &AccessCommand) -> AuditRecor
     }
 }
 
+fn quota_record(state: &State, scope: QuotaScope) -> AuditRecord {
+    let object = match scope {
+        QuotaScope::Queue(id) | QuotaScope::EachOwnerInQueue(id) => Object::Queue(id),
+        QuotaScope::Workspace(id) => Object::Workspace(id),
+        QuotaScope::Owner(id) => Object::User(id),
+    };
+    audit_record("set-quota", &state.name_of(object), "")
+}
+
 fn describe_config_command(state: &State, command: &ConfigCommand) -> AuditRecord {
     let object_record = |action, object| audit_record(action, &state.name_of(object), "");
     match command {
@@ -292,13 +337,7 @@ fn describe_config_command(state: &State, command: &ConfigCommand) -> AuditRecor
         ConfigCommand::AddQueue(name, _) => audit_record("create", &format!("queue {name}"), ""),
         ConfigCommand::SetQueue(id, _) => object_record("set", Object::Queue(*id)),
         ConfigCommand::RemoveQueue(id) => object_record("remove", Object::Queue(*id)),
-        ConfigCommand::SetQuota(scope, _) => match *scope {
-            QuotaScope::Queue(id) | QuotaScope::EachOwnerInQueue(id) => {
-                object_record("set-quota", Object::Queue(id))
-            }
-            QuotaScope::Workspace(id) => object_record("set-quota", Object::Workspace(id)),
-            QuotaScope::Owner(id) => object_record("set-quota", Object::User(id)),
-        },
+        ConfigCommand::SetQuota(scope, _) => quota_record(state, *scope),
         ConfigCommand::SetClusterSetting(name, _) => {
             audit_record("set", &format!("setting {name}"), "")
         }
@@ -331,7 +370,7 @@ fn describe_node_command(state: &State, command: &NodeCommand) -> Option<AuditRe
         }
         NodeCommand::AgentReconnected(node) => node_record("end-maintenance", *node, ""),
         NodeCommand::Drain { node, schedule } => {
-            node_record("drain", *node, &reason_detail(&schedule.reason))
+            node_record("drain", *node, &drain_detail(schedule))
         }
         NodeCommand::DrainGpu { node, gpu_uuid, .. } => {
             node_record("drain", *node, &format!("GPU {gpu_uuid}"))
@@ -392,21 +431,22 @@ fn describe_cluster_command(command: &ClusterCommand) -> Option<AuditRecord> {
 
 fn describe_provision_command(state: &State, command: &ProvisionCommand) -> Option<AuditRecord> {
     let object_record = |action, object| audit_record(action, &state.name_of(object), "");
+    let pool_record = |name: &str, is_new: bool| {
+        audit_record(if is_new { "create" } else { "set" }, &format!("pool {name}"), "")
+    };
     Some(match command {
         ProvisionCommand::AddService { name, .. } => {
             audit_record("create", &format!("service {name}"), "")
         }
         ProvisionCommand::RemoveService(id) => object_record("remove", Object::Service(*id)),
-        ProvisionCommand::ConfigurePool { pool, new_pool_config, settings, .. } => {
-            let action = if new_pool_config.is_some() { "create" } else { "set" };
-            audit_record(
-                action,
-                &format!("pool {pool}"),
-                &format!("machines: {} to {}", settings.machines_min, settings.machines_max),
-            )
+        ProvisionCommand::ConfigurePool { pool, new_pool_config, .. } => {
+            pool_record(pool, new_pool_config.is_some())
         }
-        ProvisionCommand::Drain { machine, .. } => {
-            object_record("drain", Object::Machine(*machine))
+        ProvisionCommand::ChangePool(change) => pool_record(&change.pool, change.is_new),
+        ProvisionCommand::Drain { machine, drain_policy, .. } => {
+            let policy = text::running_jobs(drain_policy.to_proto().into()).to_lowercase();
+            let detail = format!("running jobs: {policy}");
+            audit_record("drain", &state.name_of(Object::Machine(*machine)), &detail)
         }
         ProvisionCommand::CancelDrain(machine) => {
             object_record("undrain", Object::Machine(*machine))
@@ -419,18 +459,8 @@ fn describe_provision_command(state: &State, command: &ProvisionCommand) -> Opti
             object_record("forget", Object::Machine(*machine))
         }
         ProvisionCommand::SetBudget(budget_key, settings) => {
-            let period = match budget_key.period {
-                BudgetPeriod::Day => "day",
-                BudgetPeriod::Month => "month",
-            };
-            let object = state.name_of(budget_key.scope.object());
-            match settings {
-                Some(settings) => {
-                    let limit_amount = settings.limit_micros as f64 / 1e6;
-                    audit_record("set-budget", &object, &format!("{limit_amount} per {period}"))
-                }
-                None => audit_record("remove-budget", &object, &format!("per {period}")),
-            }
+            let action = if settings.is_some() { "set-budget" } else { "remove-budget" };
+            object_record(action, budget_key.scope.object())
         }
         ProvisionCommand::DeleteUnknownVm(id, name) => {
             let detail = format!("unknown VM of {}", state.name_of(Object::Service(*id)));
@@ -446,9 +476,9 @@ fn describe_provision_command(state: &State, command: &ProvisionCommand) -> Opti
 fn describe_sharing_command(state: &State, command: &SharingCommand) -> Option<AuditRecord> {
     Some(match command {
         SharingCommand::Configure(_) => audit_record("set", "scheduler", ""),
-        SharingCommand::SetEntitlement(id, entitlement) => {
-            let detail = format!("weight: {}", entitlement.weight);
-            audit_record("set-share", &state.name_of(Object::Workspace(*id)), &detail)
+        SharingCommand::SetEntitlement(workspace, _)
+        | SharingCommand::SetModelGuarantee { workspace, .. } => {
+            audit_record("set-share", &state.name_of(Object::Workspace(*workspace)), "")
         }
         SharingCommand::Reserve(reservation) => {
             let detail = format!(
@@ -464,13 +494,7 @@ fn describe_sharing_command(state: &State, command: &SharingCommand) -> Option<A
         SharingCommand::EnableRecommendedRules => {
             audit_record("set", "scheduler", "recommended rules")
         }
-        SharingCommand::SetModelGuarantee { workspace, gpu_model, .. } => {
-            let detail = format!("GPU model: {gpu_model}");
-            audit_record("set-share", &state.name_of(Object::Workspace(*workspace)), &detail)
-        }
-        SharingCommand::SetModelQuota { gpu_model, .. } => {
-            audit_record("set", "quota", &format!("GPU model: {gpu_model}"))
-        }
+        SharingCommand::SetModelQuota { scope, .. } => quota_record(state, *scope),
         SharingCommand::MarkIdle(..) | SharingCommand::StopIdle(_) => return None,
     })
 }

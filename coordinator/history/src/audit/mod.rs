@@ -1,8 +1,9 @@
 //! Audit records: which user changed which object, and when.
 
 mod describe;
+mod settings;
 
-pub use describe::build_audit_record;
+pub use describe::build_audit_records;
 
 use crate::database::{ReadTransaction, Result, WriteTransaction};
 use rusqlite::params;

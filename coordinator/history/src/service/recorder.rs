@@ -385,11 +385,10 @@ fn derive_records(host: &dyn HostCoordinator, entry: &AppliedEntry) -> Vec<Histo
     let Some(StateTransition { before: state_before, after: state_after }) = &entry.states else {
         return records;
     };
+    let mut audit_records = audit::build_audit_records(state_before, entry);
     for (position, (envelope, command, outcome)) in entry.commands.iter().enumerate() {
         let cluster_ms = envelope.stamp.cluster_ms;
-        if let Some(record) =
-            audit::build_audit_record(state_before, envelope, command, &outcome.reply)
-        {
+        if let Some(record) = audit_records[position].take() {
             let key =
                 format!("audit/{:x}/{:010x}/{position:04x}", state_after.incarnation.0, index.0);
             records.push(HistoryRecord {

@@ -140,6 +140,7 @@ pub(crate) const PERMISSIONS: &[(&str, Permission)] = &[
     ("/yard.v1.HistoryService/ListExperiments", AnyWorkspace(Viewer)),
     ("/yard.v1.HistoryService/Usage", AnyWorkspace(Viewer)),
     // `HolderService` manages pools, queues and workspaces.
+    ("/yard.v1.HolderService/ChangePool", Cluster(Operator)),
     ("/yard.v1.HolderService/ConfigurePool", Cluster(Operator)),
     ("/yard.v1.HolderService/CreatePool", Cluster(Operator)),
     ("/yard.v1.HolderService/CreateQueue", Cluster(Operator)),

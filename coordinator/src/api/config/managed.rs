@@ -11,7 +11,9 @@ use tonic::Code;
 use yard_common::ErrorCode;
 use yard_common::id::{PoolId, PrincipalId};
 use yard_core::command::Command;
-use yard_core::provision::{BudgetScope, GangFailures, ProvisionCommand, ServiceKind};
+use yard_core::provision::{
+    BudgetScope, GangFailures, ProvisionCommand, ProvisioningSettings, ServiceKind,
+};
 use yard_core::state::State;
 use yard_proto::v1;
 
@@ -29,23 +31,12 @@ impl Api {
         let requested_settings = request.provisioning.as_ref().ok_or_else(|| {
             Refusal::invalid("provisioning", "required; send the complete settings")
         })?;
-        let provider = provider_named(&view.state, &requested_settings.provider)?;
+        let provisioning_settings =
+            provisioning_settings(&view.state, &request.pool, requested_settings)?;
         let config_to_create = request
             .create
             .as_ref()
             .map(|pool_settings| self.validated_pool_config(&view, Some(pool_settings)));
-        let mut provisioning_settings =
-            yard_convert::provisioning_from_proto(provider, requested_settings)?;
-        // An update without `keep_limit` (the timeout for unsaved data) keeps the current value.
-        if requested_settings.keep_limit.is_none() {
-            let current_pool = view
-                .state
-                .pools
-                .find(&request.pool)
-                .and_then(|id| view.state.managed_pools.get(&id));
-            provisioning_settings.unsaved_data_timeout_ms =
-                current_pool.and_then(|current_pool| current_pool.settings.unsaved_data_timeout_ms);
-        }
         let command = ProvisionCommand::ConfigurePool {
             new_pool_config: config_to_create.transpose()?.map(Box::new),
             settings: Box::new(provisioning_settings),
@@ -129,6 +120,23 @@ impl Api {
         };
         run_blocking(&*self.env, compute_target).await.ok()
     }
+}
+
+/// Converts the requested settings of the pool `name`, which need not exist.
+pub(super) fn provisioning_settings(
+    state: &State,
+    name: &str,
+    requested: &v1::Provisioning,
+) -> Result<ProvisioningSettings, Refusal> {
+    let provider = provider_named(state, &requested.provider)?;
+    let mut settings = yard_convert::provisioning_from_proto(provider, requested)?;
+    // An update without `keep_limit` (the timeout for unsaved data) keeps the current value.
+    if requested.keep_limit.is_none() {
+        let current_pool = state.pools.find(name).and_then(|id| state.managed_pools.get(&id));
+        settings.unsaved_data_timeout_ms =
+            current_pool.and_then(|current_pool| current_pool.settings.unsaved_data_timeout_ms);
+    }
+    Ok(settings)
 }
 
 /// The id of the provider service called `name`. The error lists the providers that exist.

@@ -6,6 +6,7 @@
 mod gpu_models;
 mod guarantee_warnings;
 mod managed;
+mod pool_change;
 mod pool_setup;
 mod queue_rules;
 mod references;
@@ -55,6 +56,7 @@ serve!(HolderService [] {
     create_pool: v1::CreatePoolRequest => v1::Changed = create_pool;
     set_pool: v1::SetPoolRequest => v1::Changed = set_pool;
     configure_pool: v1::ConfigurePoolRequest => v1::Changed = configure_managed_pool;
+    change_pool: v1::ChangePoolRequest => v1::Changed = change_pool;
     remove_pool: v1::RemovePoolRequest => v1::Changed = remove_pool;
     set_pool_setup: v1::SetPoolSetupRequest => v1::Changed = set_pool_setup;
     list_workspaces: v1::ListWorkspacesRequest => v1::ListWorkspacesResponse = list_workspaces;

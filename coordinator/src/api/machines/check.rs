@@ -5,6 +5,7 @@ use crate::api::Api;
 use crate::api::auth::ApiCaller;
 use crate::api::shared::refusal::Refusal;
 use prost::Message;
+use std::time::Duration;
 use tokio::time::timeout;
 use tonic::Code;
 use yard_convert::wire::Payload;
@@ -52,17 +53,27 @@ impl Api {
                 .pools_of_provider(provider_id)
                 .map(|id| state.pools[id].name.to_string())
                 .collect(),
+            only_shapes_marker: None,
         };
-        // Queries go to the active instance, which is the one that has been connected longest.
-        let query = self.service_instances.query_oldest(provider_id, check.to_payload()?);
         // The provider abandons the check after `QUERY_TIMEOUT`; allow one more heartbeat interval
         // for its reply.
-        let reply = timeout(QUERY_TIMEOUT + HEARTBEAT_INTERVAL, query).await;
-        let response = reply.ok().flatten().and_then(|bytes| Message::decode(bytes).ok());
-        response.ok_or_else(|| {
+        self.run_pool_check(&check, QUERY_TIMEOUT + HEARTBEAT_INTERVAL).await?.ok_or_else(|| {
             precondition_error(format!(
                 "provider {provider_name} did not answer; try again, or see its log"
             ))
         })
+    }
+
+    /// Sends a check to the pool's provider. `None` if the provider does not answer in time.
+    pub(in crate::api) async fn run_pool_check(
+        &self,
+        check: &PoolCheck,
+        time_limit: Duration,
+    ) -> Result<Option<v1::CheckPoolResponse>, Refusal> {
+        // Queries go to the active instance, which is the one that has been connected longest.
+        let query =
+            self.service_instances.query_oldest(check.settings.provider, check.to_payload()?);
+        let reply = timeout(time_limit, query).await;
+        Ok(reply.ok().flatten().and_then(|bytes| Message::decode(bytes).ok()))
     }
 }

@@ -62,6 +62,7 @@ impl State {
                 }
                 Ok(reply)
             }
+            ProvisionCommand::ChangePool(change) => self.change_pool(context, change),
             ProvisionCommand::Order(order) => self.apply_order(context, order),
             ProvisionCommand::Drain { machine, reason, drain_policy } => {
                 self.drain_machine(context, *machine, reason, *drain_policy)

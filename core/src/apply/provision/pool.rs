@@ -8,13 +8,64 @@ use crate::detail;
 use crate::feature;
 use crate::limits::FAILURES_TO_OPEN_BREAKER;
 use crate::provision::{
-    FirstBootInputs, Machine, MachinePhase, MachineTime, ManagedPool, Meter, NewMachine, Order,
-    OrderId, Payer, ProvisioningSettings, ServiceKind, ShapeChoice, ShapeInfo, Waste,
+    BudgetKey, BudgetScope, FirstBootInputs, Machine, MachinePhase, MachineTime, ManagedPool,
+    Meter, NewMachine, Order, OrderId, Payer, PoolChange, ProvisioningSettings, ServiceKind,
+    ShapeChoice, ShapeInfo, Waste,
 };
 use crate::state::State;
 use yard_common::id::{MachineId, PoolId};
 
 impl State {
+    /// Applies all parts of a change, or none. A part can be checked only after the earlier ones,
+    /// so a rejection restores the state, which clones in constant time.
+    pub(super) fn change_pool(
+        &mut self,
+        context: &mut Context,
+        change: &PoolChange,
+    ) -> Result<Reply, Rejection> {
+        let before = (self.clone(), context.clone());
+        let result = self.change_pool_parts(context, change);
+        if result.is_err() {
+            (*self, *context) = before;
+        }
+        result
+    }
+
+    fn change_pool_parts(
+        &mut self,
+        context: &mut Context,
+        change: &PoolChange,
+    ) -> Result<Reply, Rejection> {
+        let name = change.pool.as_str();
+        let reply = if change.is_new {
+            self.add_pool(context, name, &change.config.clone().unwrap_or_default())?
+        } else {
+            Reply::Done
+        };
+        let id = self.pools.find(name).ok_or_else(|| no_such_pool(name))?;
+        if let Some(config) = change.config.as_ref().filter(|_| !change.is_new) {
+            self.set_pool_settings(context, id, config)?;
+        }
+        if change.replaces_setup {
+            self.set_pool_setup(context, id, change.setup.as_ref())?;
+        }
+        if let Some(settings) = &change.provisioning {
+            let remaining_count =
+                self.managed_pools.get(&id).map(|pool| pool.initial_machines_remaining);
+            let initial_count = change.initial_count.or(remaining_count).unwrap_or(0);
+            let new_pool_config = None;
+            self.configure_pool(context, name, new_pool_config, settings, initial_count)?;
+            if change.should_remeasure {
+                self.reset_measurements(context, name);
+            }
+        }
+        for (period, settings) in &change.budgets {
+            let key = BudgetKey { scope: BudgetScope::Pool(id), period: *period };
+            self.set_budget(context, key, settings.as_ref())?;
+        }
+        Ok(reply)
+    }
+
     /// Sets how a pool gets its machines, resets its back-offs and circuit breaker, and drops the
     /// tokens for joining it by hand. With `new_pool_config`, creates the pool first.
     /// `initial_count` machines are ordered even without demand.
@@ -53,10 +104,7 @@ impl State {
                 context.emit_changed(Object::Pool(id));
                 (id, Reply::Done)
             }
-            (None, None) => {
-                let problem = detail::no_such_pool(detail::quote(name, QUOTED_CHARS_MAX));
-                return Err(Rejection::invalid("pool", problem));
-            }
+            (None, None) => return Err(no_such_pool(name)),
         };
         let old_pool = self.managed_pools.get(&id);
         let retained_info = |choice| {
@@ -179,6 +227,10 @@ impl State {
         }
         Ok(Reply::Created(Object::Machine(first_id)))
     }
+}
+
+fn no_such_pool(name: &str) -> Rejection {
+    Rejection::invalid("pool", detail::no_such_pool(detail::quote(name, QUOTED_CHARS_MAX)))
 }
 
 /// The part of a shape's information that remains valid under new settings. The resources measured

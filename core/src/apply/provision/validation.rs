@@ -28,6 +28,14 @@ const INSTANCE_FIELD_BYTES_MAX: usize = 4_608;
 /// The maximum number of capabilities in a shape's description.
 const SHAPE_CAPABILITIES_MAX: usize = 256;
 
+impl ProvisioningSettings {
+    /// Whether the settings have a shape, and all of their values are within the limits.
+    #[must_use]
+    pub fn is_valid(&self) -> bool {
+        check_settings(self).is_ok()
+    }
+}
+
 pub(super) fn check_settings(settings: &ProvisioningSettings) -> Result<(), Rejection> {
     let ProvisioningSettings { shapes, zones, machines_min, machines_max, .. } = settings;
     if shapes.is_empty() {

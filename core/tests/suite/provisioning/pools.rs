@@ -31,6 +31,60 @@ fn provisioning_is_refused_below_its_feature_level() {
     }
 }
 
+/// A change of every part of a pool. Its last part is invalid if `warn_percent` is 0.
+fn whole_pool_change(provider: PrincipalId, pool: &str, warn_percent: u32) -> Command {
+    let budget = BudgetSettings { limit_micros: 7, warn_percent, stops_jobs: false, webhook: None };
+    let settings = default_provisioning_settings(provider);
+    Command::Provision(ProvisionCommand::ChangePool(Box::new(PoolChange {
+        pool: pool.into(),
+        is_new: pool != "gpu",
+        config: Some(PoolConfig { description: "changed".into(), ..PoolConfig::default() }),
+        replaces_setup: true,
+        setup: Some(PoolSetupScript {
+            script: "true".into(),
+            variables: vec![],
+            timeout_ms: 60_000,
+        }),
+        provisioning: Some(ProvisioningSettings { machines_max: 3, ..settings }),
+        initial_count: None,
+        should_remeasure: true,
+        budgets: vec![(BudgetPeriod::Day, Some(budget))],
+    })))
+}
+
+#[test]
+fn a_pool_change_takes_effect_whole_or_not_at_all() {
+    for name in ["gpu", "new"] {
+        let mut cloud = CloudFixture::new();
+        cloud.add_ready_machine();
+        let CloudFixture { mut cluster, provider, .. } = cloud;
+        let parts = |cluster: &TestCluster| {
+            let state = &cluster.state;
+            let id = state.pools.find(name)?;
+            Some((
+                state.pools[id].settings.description.clone(),
+                state.pools[id].setup.is_some(),
+                state.managed_pools[id].settings.machines_max,
+                state.spending.budgets.len(),
+            ))
+        };
+        let before = parts(&cluster);
+        let _ = cluster.apply_refused(cluster.admin_actor(), whole_pool_change(provider, name, 0));
+        assert_eq!(parts(&cluster), before);
+        assert!(cluster.last_events().is_empty());
+        cluster.apply_ok(cluster.admin_actor(), whole_pool_change(provider, name, 80));
+        assert_eq!(parts(&cluster), Some(("changed".into(), true, 3, 1)));
+    }
+}
+
+#[test]
+fn a_pool_change_is_refused_at_the_level_of_the_last_release() {
+    let mut cluster = TestCluster::at_level(feature::FEATURE_LEVEL_MIN);
+    let change = whole_pool_change(cluster.add_provider("cloud"), "new", 80);
+    let rejection = cluster.apply_refused(cluster.admin_actor(), change);
+    assert!(matches!(rejection, Rejection::FeatureLevelTooLow { .. }));
+}
+
 #[test]
 fn a_queue_keeps_its_capacity_order_if_a_change_omits_it() {
     let mut cluster = TestCluster::new();

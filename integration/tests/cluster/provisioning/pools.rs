@@ -126,12 +126,16 @@ fn check_settings_are_validated_and_preserved(cluster: &Cluster) {
     let unknown_provider = yard_line(cluster, "pool create typo --provider locl --shape 1cpu-1gb")
         .run_expecting(exit_code::NOT_FOUND);
     unknown_provider.assert_stderr_has(&["no provider \"locl\"", "the cluster has local"]);
-    let mistyped_shape =
-        yard_line(cluster, "pool set vms --shape 2cpu-4g").run_expecting(exit_code::REJECTED);
-    mistyped_shape.assert_stderr_has(&["invalid shape \"2cpu-4g\"", "yard pool set vms --shape"]);
-    yard_line(cluster, "pool scale vms 1 --wait")
-        .run_expecting(exit_code::REJECTED)
-        .assert_stderr_has(&["invalid shape"]);
+    // A refused change saves none of its parts.
+    for (flags, error) in [("--shape 2cpu-4g", "invalid shape \"2cpu-4g\""), ("--max 20000", "max")]
+    {
+        yard_line(cluster, &format!("pool set vms --description lost {flags}"))
+            .run_expecting(exit_code::REJECTED)
+            .assert_stderr_has(&[error]);
+        let pool = cluster.json(&["pool", "show", "vms"]);
+        assert_eq!(pool["description"], "plain");
+        assert_eq!(pool["managed"]["shapes"][0]["name"], "1cpu-512mb");
+    }
     yard_line(cluster, "pool scale default 1")
         .run_expecting(exit_code::REJECTED)
         .assert_stderr_has(&["has no provider"]);

@@ -6,6 +6,7 @@
 //! The recorded certificates expire, and so do logs and outputs. So `yard` runs with `clock.c`
 //! preloaded, and its date continues from the end of the recording.
 
+use crate::exit_code;
 use crate::world::yard::{RunningCommand, YardCommand};
 use crate::world::{Home, Port, SMALL_JOB};
 use flate2::read::GzDecoder;
@@ -14,7 +15,7 @@ use serde_json::Value;
 use std::fs::{self, File};
 use std::path::Path;
 use std::process::Command;
-use yard_common::version::FEATURE_LEVEL_MIN;
+use yard_common::version::{FEATURE_LEVEL_MIN, PEER_VERSION_MIN};
 
 const ARCHIVE_DIR: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/cluster/released_data");
 /// The directory and the coordinator's address in `scripts/record-fixture`.
@@ -72,6 +73,26 @@ fn every_archive_is_tested() {
             assert!(VERSIONS.contains(&version), "add {version} to `releases!`");
         }
     }
+}
+
+/// Until the feature level is raised, the CLI and the portal change a pool in several commands.
+#[test]
+fn pools_are_changed_at_the_feature_level_of_the_last_release() {
+    let fixture = Fixture::unpack(PEER_VERSION_MIN);
+    let yard = |line: &str| fixture.yard(&line.split_whitespace().collect::<Vec<_>>());
+    let address = fixture.port.address();
+    yard(&format!("coordinator address {address} --config coordinator.toml")).run_ok();
+    let _coordinator = fixture.start("coordinator");
+    yard("service add new-cloud --kind provider").run_ok();
+    let create = "pool create new --provider new-cloud --shape a --resources cpus=1,memory=1GiB \
+                  --setup-command true";
+    yard(&format!("{create} --max 20000")).run_expecting(exit_code::REJECTED);
+    yard(&format!("{create} --max 2")).run_ok();
+    yard("pool set new --description changed --idle 1m").run_ok();
+    let pool = yard("pool show new -o json").run_ok().json();
+    assert_eq!(pool["description"], "changed");
+    assert_eq!([&pool["managed"]["max"], &pool["managed"]["idle_ms"]], [2, 60_000]);
+    assert!(pool["setup"].is_object(), "{pool}");
 }
 
 fn open_data_directories(version: &str) {

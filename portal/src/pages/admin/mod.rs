@@ -5,10 +5,12 @@
 //! - `quotas`, `fair_share`, `queues`, `reservations`: how teams share the cluster
 //! - `cluster`, `events`, `audit`: the cluster's health and history
 //! - `users`, `volumes`, `token`: users, workspaces, their volumes and secrets, and API tokens
+//! - `data`, `secrets`: named data, and personal secrets
 //! - `parts`: small parts that these pages share
 
 mod audit;
 mod cluster;
+mod data;
 mod events;
 mod fair_share;
 mod parts;
@@ -19,6 +21,7 @@ mod pools;
 mod queues;
 mod quotas;
 mod reservations;
+mod secrets;
 mod token;
 mod users;
 mod volumes;
@@ -48,5 +51,9 @@ pub(super) fn routes() -> Router<Arc<App>> {
         .route("/users", get(users::users_page))
         .route("/workspaces", get(users::workspaces_page))
         .route("/volumes", get(volumes::page))
+        .route("/data", get(data::page))
+        .route("/data/delete", post(data::handle_delete))
+        .route("/secrets", get(secrets::page).post(secrets::handle_set))
+        .route("/secrets/delete", post(secrets::handle_delete))
         .route("/token", get(token::page).post(token::handle_post))
 }

@@ -7,7 +7,7 @@ use crate::input::encode_segment;
 use crate::quotas;
 use axum::http::StatusCode;
 use maud::{Markup, html};
-use yard_present::output::Tone;
+use yard_present::output::{Listing, Row, Tone};
 use yard_present::text;
 use yard_present::view::{access, budget};
 use yard_proto::v1;
@@ -50,6 +50,21 @@ pub(super) fn truncation_note(total: usize) -> Markup {
         @if total > ROWS_SHOWN_MAX {
             p.muted { "Only the first " (ROWS_SHOWN_MAX) " of " (total) " rows are shown." }
         }
+    }
+}
+
+/// The first [`ROWS_SHOWN_MAX`] rows of a table of the CLI, or `empty_text` if it has none.
+pub(super) fn truncated_table(
+    mut listing: Listing,
+    empty_text: &str,
+    render_first_cell: impl Fn(&Row) -> Markup,
+) -> Markup {
+    let total = listing.rows.len();
+    listing.rows.truncate(ROWS_SHOWN_MAX);
+    html! {
+        @if total == 0 { (html::empty_state(empty_text)) }
+        @else { (html::listing_table(&listing, render_first_cell)) }
+        (truncation_note(total))
     }
 }
 

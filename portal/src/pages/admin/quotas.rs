@@ -101,16 +101,30 @@ fn render_summary(workspace: &v1::Workspace, allowance: &Allowance) -> Markup {
     let guarantee = workspace.guarantee.clone().unwrap_or_default();
     let guaranteed_parts =
         guarantee.gpu_parts + guarantee.models.iter().map(|model| model.gpu_parts).sum::<u64>();
+    let team_refusal = allowance.refusing_quota(team_quotas);
+    let refusal = team_refusal.or(allowance.refusing_quota(allowance.all_quotas()));
+    let team_answer = html! {
+        "Workspace " (workspace.name)
+        @match team_left {
+            Some(gpu_parts) => { " may still use " strong { (describe_gpus(gpu_parts)) } },
+            None => { " has " strong { "no limit" } " on its total GPUs" },
+        }
+    };
+    let own_detail =
+        if refusal.is_some() { "only for submitted jobs" } else { "within all quotas" };
     html! {
         section #answer .card.answer {
-            h2 {
-                "Workspace " (workspace.name)
-                @match team_left {
-                    Some(gpu_parts) => { " may still use " strong { (describe_gpus(gpu_parts)) } },
-                    None => { " has " strong { "no limit" } " on its total GPUs" },
+            @if let Some(quota) = refusal {
+                h2 {
+                    @if team_refusal.is_some() { "Workspace " (workspace.name) } @else { "You" }
+                    " can submit " strong { "no more jobs" }
                 }
+                p { "The limit is the " (describe_quota(quota)) ". For the submitted jobs:" }
+                p { (team_answer) ". " (explain_limit(team_quotas, routes)) }
+            } @else {
+                h2 { (team_answer) }
+                p { (explain_limit(team_quotas, routes)) }
             }
-            p { (explain_limit(team_quotas, routes)) }
             @if let (Some(own_quotas), Some(Some(gpu_parts))) = (team_and_user_quotas, own_left) {
                 @if team_left != Some(gpu_parts) {
                     p {
@@ -123,7 +137,7 @@ fn render_summary(workspace: &v1::Workspace, allowance: &Allowance) -> Markup {
         div.stats {
             (stat_card("GPUs in use", in_use, "by the workspace's jobs"))
             @match own_left {
-                Some(left) => (stat_card("Left for you", format_left(left), "within all quotas")),
+                Some(left) => (stat_card("Left for you", format_left(left), own_detail)),
                 None => (stat_card("Left for you", text::NONE, "you cannot submit jobs here")),
             }
             (stat_card("Guaranteed GPUs", text::gpus(guaranteed_parts), "for this workspace"))

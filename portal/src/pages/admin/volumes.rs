@@ -1,18 +1,18 @@
 //! `/volumes`: the volumes of a workspace, and the names of its secrets. No API returns a secret's
 //! value.
 
-use super::parts::{self, ROWS_SHOWN_MAX, truncation_note};
+use super::parts::{self, truncated_table};
 use super::quotas::WorkspaceQuery;
 use crate::access::Access;
 use crate::app::AuthenticatedUser;
 use crate::error::Result;
 use crate::html::layout::{Page, RefreshInterval};
-use crate::html::{self, card, empty_state};
+use crate::html::{self, card};
 use crate::input::Query;
 use crate::queries;
 use axum::response::Response;
-use maud::{Markup, html};
-use yard_present::output::Listing;
+use maud::html;
+use yard_present::output::Row;
 use yard_present::view::admin;
 use yard_proto::v1::{self, Role};
 use yard_sdk::pages::all_pages;
@@ -41,18 +41,31 @@ pub(super) async fn page(
         all_pages(queries::warning_callback(&viewer), fetch_volumes),
         all_pages(queries::warning_callback(&viewer), fetch_secrets),
     )?;
-    let volume_table =
-        truncated_table(admin::volume_listing(&volumes.rows), "This workspace has no volumes.");
-    let secret_table =
-        truncated_table(admin::secret_listing(&secrets.rows), "This workspace has no secrets.");
+    let name_cell = |row: &Row| html! { (row.name) };
+    let volume_table = truncated_table(
+        admin::volume_listing(&volumes.rows),
+        "This workspace has no volumes.",
+        name_cell,
+    );
+    let secret_table = truncated_table(
+        admin::secret_listing(&secrets.rows),
+        "This workspace has no secrets.",
+        name_cell,
+    );
     let volume_command = ["yard mount create NAME KIND SOURCE --workspace", workspace_name];
     let secret_command = ["yard secret set NAME --workspace", workspace_name];
     let mut commands: Vec<&[&str]> = Vec::new();
     commands.extend(viewer.is_operator().then_some(&volume_command[..]));
     commands.extend(viewer.has_role(Role::Admin, workspace_name).then_some(&secret_command[..]));
+    let secret_note = html! {
+        p.muted.hint {
+            "Only jobs receive the values. Your jobs get your "
+            (html::link("secrets", "personal secret")) " instead, if it has the same name."
+        }
+    };
     let body = html! {
         (card("Volumes", volume_table))
-        (card("Secrets", html! { (secret_table) p.muted { "Only jobs receive the values." } }))
+        (card("Secrets", html! { (secret_table) (secret_note) }))
         @if !commands.is_empty() { (parts::operator_commands(&commands)) }
     };
     let page = Page {
@@ -62,14 +75,4 @@ pub(super) async fn page(
         ..Page::new("Volumes and secrets", body)
     };
     Ok(page.respond(&viewer))
-}
-
-fn truncated_table(mut listing: Listing, empty_text: &str) -> Markup {
-    let total = listing.rows.len();
-    listing.rows.truncate(ROWS_SHOWN_MAX);
-    html! {
-        @if total == 0 { (empty_state(empty_text)) }
-        @else { (html::listing_table(&listing, |row| html! { (row.name) })) }
-        (truncation_note(total))
-    }
 }

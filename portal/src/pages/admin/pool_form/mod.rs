@@ -92,13 +92,17 @@ async fn render(
     let error = refusal.as_ref().map(|refusal| &refusal.error);
     let problem = error.and_then(|error| error.problems.first());
     let inputs = Inputs { values: &values, problem, providers: &providers, is_new: name.is_none() };
+    let inputs = inputs.render();
+    // The form has no input for some of the fields that the cluster can refuse.
+    let is_marked = inputs.0.contains("aria-invalid=\"true\"");
     let body = html! {
-        @if let Some(error) = error { (banner(Tone::Bad, &error.message_with_fix())) }
+        @if is_marked { (banner(Tone::Bad, "nothing was saved; correct the marked field")) }
+        @else if let Some(error) = error { (banner(Tone::Bad, &error.message_with_fix())) }
         form.stack method="post" action=(user.relative_url) {
             @for (name, value) in &original_values {
                 input type="hidden" name={ (ORIGINAL_PREFIX) (name) } value=(value);
             }
-            (inputs.render())
+            (inputs)
             p.muted {
                 "The setup script, mounts, networks and other settings are not in this form"
                 @if name.is_some() { ", and keep their values" }

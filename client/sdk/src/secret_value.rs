@@ -8,9 +8,11 @@ const INVISIBLE_CHARS: [char; 2] = ['\u{200b}', '\u{feff}'];
 /// A cleaned value, with notes for the user about likely mistakes and about the changes made. The
 /// removal of trailing line endings gets no note. Notes never quote the value.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct CleanedValue {
-    pub(crate) value: Vec<u8>,
-    pub(crate) notes: Vec<&'static str>,
+pub struct CleanedValue {
+    /// The bytes to store.
+    pub value: Vec<u8>,
+    /// The notes.
+    pub notes: Vec<&'static str>,
 }
 
 /// Cleans a value. Binary data is returned unchanged. Text is converted to UTF-8 without a
@@ -19,7 +21,8 @@ pub(crate) struct CleanedValue {
 /// - A single line loses the white space around it.
 /// - A single line with control characters loses only its line ending.
 /// - Text of several lines keeps its line endings, because SSH keys need the final newline.
-pub(crate) fn clean(bytes: Vec<u8>) -> CleanedValue {
+#[must_use]
+pub fn clean(bytes: Vec<u8>) -> CleanedValue {
     let mut notes = Vec::new();
     let text = match (std::str::from_utf8(&bytes), decode::to_text(&bytes)) {
         (Ok(text), _) => text.to_string(),
