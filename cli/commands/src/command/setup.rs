@@ -2,7 +2,6 @@
 
 use crate::args::SetupArgs;
 use crate::failure::Failure;
-use crate::output::print_message;
 use crate::session::Session;
 use std::io::{self, Read, Write};
 use yard_common::limits::SETUP_SCRIPT_BYTES_MAX;

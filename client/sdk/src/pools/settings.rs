@@ -49,7 +49,7 @@ pub fn missing_price(settings: &v1::Provisioning) -> Option<MissingPrice> {
 }
 
 /// Returns the names of the changed settings that apply only to new machines.
-pub(super) fn changes_affecting_only_new_machines(
+pub fn changes_affecting_only_new_machines(
     old: &v1::Provisioning,
     new: &v1::Provisioning,
 ) -> Vec<&'static str> {
