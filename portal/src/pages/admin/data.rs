@@ -5,7 +5,7 @@ use super::pools::redirect_with_outcome;
 use crate::access::Access;
 use crate::actions::success_outcome;
 use crate::app::AuthenticatedUser;
-use crate::error::Result;
+use crate::error::{Result, WebError};
 use crate::html::layout::{Page, RefreshInterval};
 use crate::html::{self, card, stat_card};
 use crate::input::{self, Query, with_query};
@@ -41,7 +41,7 @@ pub(super) async fn page(
 pub(super) async fn handle_delete(user: AuthenticatedUser, body: Bytes) -> Result<Response> {
     let Selection { workspace, name: reference } = input::parse_form(&body)?;
     let data = user.data(Some(&workspace)).await?;
-    data.remove(&reference).await?;
+    data.remove(&reference).await.map_err(|error| WebError::from(error).in_field("name"))?;
     let outcome = success_outcome(&user, format!("data {reference} deleted"));
     let (name, _version) = reference.split_once('@').unwrap_or((&reference, ""));
     let has_versions = data.versions(name).await.is_ok();

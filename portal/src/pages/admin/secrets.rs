@@ -49,7 +49,8 @@ pub(super) async fn handle_delete(user: AuthenticatedUser, body: Bytes) -> Resul
     let SecretForm { name, .. } = input::parse_form(&body)?;
     let message = format!("secret {name} deleted");
     let request = v1::RemovePersonalSecretRequest { name, ..Default::default() };
-    user.client.remove_personal_secret(request).await?;
+    let result = user.client.remove_personal_secret(request).await;
+    result.map_err(|error| WebError::from(error).in_field("name"))?;
     Ok(redirect_with_outcome(&user, success_outcome(&user, message), "secrets"))
 }
 
@@ -67,13 +68,19 @@ async fn render(user: &AuthenticatedUser, name: &str, error: Option<WebError>) -
     };
     let empty_text = "You have no personal secrets.";
     let table = truncated_table(secret_listing(&secrets), empty_text, |row| html! { (row.name) });
+    let is_invalid = |field: &str| error.as_ref().is_some_and(|error| error.field == field);
     let form = html! {
         form.stack method="post" action="secrets" autocomplete="off" {
             div.settings {
-                (html::input("Name", "name", name, "Such as hub"))
+                label {
+                    span { "Name" }
+                    input name="name" value=(name) placeholder="Such as hub" required
+                        aria-invalid=(is_invalid("name"));
+                }
                 label {
                     span { "Value" }
-                    input #secret type="password" name="value" required autocomplete="new-password";
+                    input #secret type="password" name="value" required autocomplete="new-password"
+                        aria-invalid=(is_invalid("value"));
                 }
             }
             div.row { button.primary { "Set secret" } }
