@@ -83,7 +83,7 @@ def test_a_drained_vm_is_not_idle(page: Page, ui: Api, pool: str) -> None:
     assert shown(f"machine show {name}")["state"] == "Drained"
     assert "costing money" in warnings[0]
     page.goto(f"pools/{pool}")
-    assert re.search("Drained.*kept until", page.locator("tbody").text_content())
+    assert re.search("Drained.*kept until", page.get_by_label("Machine").text_content())
     assert "pays for 1 drained machine" in page.locator("main").text_content()
     yard(f"pool scale {pool} 1 --wait")
     ui(f"nodes/{name}/undrain", {})

@@ -5,6 +5,7 @@ use crate::failure::Failure;
 use crate::output::{print_message, print_warnings};
 use crate::session::Session;
 use std::collections::BTreeSet;
+use yard_present::output::Format;
 use yard_present::view;
 use yard_proto::v1;
 use yard_sdk::pages::Rows;
@@ -99,7 +100,17 @@ pub(crate) async fn audit(session: &Session, args: &AuditArgs) -> Result<u8, Fai
             "note: no records match; `yard audit` without filters shows the users and objects",
         );
     }
-    session.print_list(&view::history::audit_listing(&records)).map(|()| 0)
+    let mut listing = view::history::audit_listing(&records);
+    // In a table, one long detail would widen every row, unless it is the last column.
+    if session.format != Format::Csv {
+        let [detail, result] = [2, 1].map(|from_end| listing.columns.len() - from_end);
+        listing.columns.swap(detail, result);
+        for row in &mut listing.rows {
+            row.cells.swap(detail, result);
+            row.tones.iter_mut().for_each(|(column, _)| *column = detail);
+        }
+    }
+    session.print_list(&listing).map(|()| 0)
 }
 
 /// Returns the newest `limit` jobs that match `request`, oldest first.
