@@ -10,7 +10,7 @@ use yard_common::ErrorCode;
 use yard_common::limits::NAME_BYTES_MAX;
 use yard_common::name::is_name;
 use yard_present::text;
-use yard_present::view::{budget, managed_pool};
+use yard_present::view::{budget, managed_pool, vm};
 use yard_proto::v1;
 use yard_sdk::pools::{self, MissingPrice};
 
@@ -105,6 +105,19 @@ async fn save(
     if !effects.removals.is_within_max {
         caller.add_warnings(["the pool is still above its maximum".into()]);
     }
+    // The provider may have been unable to check the shapes before the change.
+    if changes.shapes.is_some() || changes.provider.is_some() {
+        let managed = pools::wait_for_shape_descriptions(caller, name).await?;
+        let rejection = pools::rejected_shape(&managed).map(|(shape, error)| {
+            format!(
+                "the provider rejects the shape {shape}: {}",
+                vm::describe_provider_error(error)
+            )
+        });
+        let is_unchecked = pools::has_undescribed_shape(&managed);
+        let no_answer = "the provider has not answered, so the shapes are unchecked";
+        caller.add_warnings(rejection.or(is_unchecked.then(|| no_answer.into())));
+    }
     Ok(())
 }
 
@@ -141,9 +154,6 @@ async fn saved_outcome(
         parts.push(managed_pool::describe_size(settings));
         parts.extend(cost_note(settings));
         caller.add_warnings(missing_price_warning(settings));
-        if managed.instance.is_none() && pools::has_undescribed_shape(managed) {
-            caller.add_warnings(["the shapes are unchecked until the provider connects".into()]);
-        }
         let provider_problem = managed_pool::no_provider_problem(managed);
         caller.add_warnings(provider_problem.map(|(problem, fix)| format!("{problem}; {fix}")));
         let now_wall_ms = yard_sdk::now_wall_ms();
