@@ -287,18 +287,23 @@ def test_a_double_click_signs_in_and_a_viewer_gets_no_editor(guest: Page) -> Non
         assert (count, guest.goto(f"{url}submit").status) == (1, 403)
 
 
-def test_a_tab_reports_why_its_session_has_ended_and_follows_a_new_user(guest: Page) -> None:
+def test_an_open_tab_follows_a_second_user(guest: Page) -> None:
+    with shared_portal():
+        sign_in(guest, "ann")
+        sign_in(guest.context.new_page(), "ben")
+        guest.bring_to_front()
+        expect(guest.locator("aside form span")).to_have_text("ben")
+
+
+def test_a_disabled_user_sees_the_reason_on_every_page(guest: Page) -> None:
     add_user("una", "--role user --workspace vision")
     with shared_portal() as (url, _):
-        sign_in(guest, "ann")
-        other_tab = guest.context.new_page()
-        sign_in(other_tab, "una")
-        guest.bring_to_front()
-        expect(guest.locator("aside form span")).to_have_text("una", timeout=10_000)
+        sign_in(guest, "una")
+        guest.goto("about:blank")
         yard("user disable una")
-        for tab in guest, other_tab:
-            tab.goto(f"{url}jobs")
-            assert "user una is disabled" in tab.locator("main").text_content()
+        for path in "jobs", "nodes":
+            guest.goto(url + path)
+            assert "user una is disabled" in guest.locator("main").text_content()
 
 
 def test_an_expired_session_is_reported_as_such(guest: Page) -> None:

@@ -125,6 +125,7 @@ def test_usage_and_costs_have_the_rows_of_the_cli(page: Page, pool: str) -> None
 @pytest.mark.slow
 def test_usage_with_more_than_200_rows(page: Page, ui: Api) -> None:
     """The totals include the rows that the table omits."""
+    page.goto("about:blank")
     resources = {"cpus": 0.1, "memory": "32MiB", "gpus": 1}
     spec = {"command": "true", "resources": resources, "pool": "default"}
     since = time.time()
