@@ -10,6 +10,7 @@ import tempfile
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from html.parser import HTMLParser
+from pathlib import Path
 from urllib.parse import urlencode, urlsplit
 
 import pytest
@@ -45,7 +46,7 @@ class FormParser(HTMLParser):
             self.control = name if tag != "input" else None
             if tag != "select" and (kind not in ("checkbox", "radio") or "checked" in attributes):
                 self.form.values[name] = attributes.get("value", "")
-            if kind != "hidden":
+            if kind not in ("hidden", "password"):
                 self.form.last_input = name
             if attributes.get("aria-invalid") == "true":
                 self.form.invalid_inputs.append(name)
@@ -227,6 +228,26 @@ def editor_form(browser):
     return browser.form("submit", command="true", pool="default", **{"resources.cpus": "0.1"})
 
 
+def secret_form(browser):
+    name = f"forms-{secrets.token_hex(3)}"
+    deletion = Form("secrets/delete", is_posted_by_script=True)
+    browser.cleanup.callback(browser.post, deletion, name=name)
+    return browser.form("secrets", name=name, value="classified")
+
+
+def secret_deletion_form(browser):
+    form = secret_form(browser)
+    browser.post(form)
+    return browser.form("secrets", "secrets/delete", name=form.values["name"])
+
+
+def data_deletion_form(browser):
+    name = f"forms-{secrets.token_hex(3)}"
+    Path(name).write_text(name)
+    yard(f"data put {name} {name}")
+    return browser.form(f"data?name={name}", "data/delete")
+
+
 # Each function opens a form, and fills it in. Its key is the route, with any variant after a space.
 FORMS = {
     **{f"jobs/{{id}}/{action}": job_form(action) for action in JOB_ACTIONS},
@@ -235,6 +256,9 @@ FORMS = {
     "submit": editor_form,
     "submit clone": lambda browser: browser.form(f"submit?clone={browser.job('cancel')}"),
     "token": lambda browser: browser.form("token"),
+    "secrets": secret_form,
+    "secrets/delete": secret_deletion_form,
+    "data/delete": data_deletion_form,
     "pools/_new": new_pool_form,
     "pools/{name}/edit": lambda browser: browser.form(f"{browser.pool()}/edit", **POOL_VALUES),
     "pools/{name}/resize": resize_form,
