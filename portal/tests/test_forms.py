@@ -87,6 +87,7 @@ class Browser:
             "Content-Type": "application/x-www-form-urlencoded",
         }
         self.marker_job = self.job()
+        self.user = ui(f"jobs/{self.marker_job}")["owner"]
 
     def forms(self, page):
         response = requests.get(self.home + page, headers=self.headers, timeout=60)
@@ -136,7 +137,7 @@ class Browser:
             return next((at for at, it in enumerate(records) if mark in it["detail"]), None)
 
         def read():
-            records = shown("audit --user admin")["items"]
+            records = shown(f"audit --user {self.user}")["items"]
             return position(records, last_mark) is not None and records
 
         records = until(read)
@@ -221,6 +222,8 @@ def stop_form(browser):
 
 
 def new_pool_form(browser):
+    # The first pool also registers the provider.
+    browser.pool()
     return browser.form("pools/_new", name=browser.pool_name(), shapes="1cpu-512mb", **POOL_VALUES)
 
 
@@ -277,7 +280,7 @@ def http(ui):
 def test_every_form_is_covered(http):
     source = "".join(path.read_text() for path in (HERE.parent / "src").rglob("*.rs"))
     routes = set(re.findall(r'register_post_and_form\(\s*"/([^"]*)"', source))
-    for path, handlers in re.findall(r'\.route\(\s*"/([^"]*)",([^";]*)', source):
+    for path, handlers in re.findall(r'\.route\(\s*"/([^"]*)",(?=([^";]*))', source):
         if re.search(r"\bpost\(", handlers):
             routes.add(path)
     assert routes - SIGN_IN_ROUTES == {name.split()[0] for name in FORMS}
@@ -313,8 +316,12 @@ def test_a_form_acts_once_or_not_at_all(http, name):
             error = response.json()
             assert error["field"] == field and not error["problem"].startswith(field), error
         else:
-            [shown_form] = [it for it in FormParser(response.text).forms if field in it.values]
-            assert (shown_form.invalid_inputs, shown_form.values[field]) == ([field], value)
+            [shown_form] = [
+                it for it in FormParser(response.text).forms if it.action == form.action
+            ]
+            assert shown_form.values[field] == value
+            # The form for a secret has its error in a banner.
+            assert shown_form.invalid_inputs == ([] if name == "secrets" else [field])
     assert http.changes_since(mark) == [], "refused, or only partly received"
 
     mark = http.mark()

@@ -164,6 +164,7 @@ def test_a_job_shows_whether_checkpoints_protect_it(ui: Api):
     until(lambda: is_shown(job, "Yes, up to step 40"))
 
 
+@pytest.mark.slow
 def test_a_selection_is_suspended_changed_resumed_and_rerun(page):
     jobs = [submit("bulk", "true", hold=True) for _ in range(2)]
     for action, key, value in [

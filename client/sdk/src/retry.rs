@@ -200,12 +200,14 @@ async fn submit_at_start<F: Future<Output = Result<SubmittedRetry, Error>>>(
     spec: String,
     submit: impl Fn(String) -> F,
 ) -> Result<SubmittedRetry, Error> {
+    let job = original.job.clone().unwrap_or_default();
     let Some(name) = &options.start else {
-        let job = original.job.clone().unwrap_or_default();
         return submit_resuming_if_possible(cluster, &job, options, spec, submit).await;
     };
     let choice = find_start_choice(start_choices(cluster, original, None).await, name)?;
-    let mut submitted = submit(choice.apply(&spec, request_id)).await?;
+    // One request may retry several jobs, and each needs its own directory.
+    let request_id = request_id.map(|text| format!("{text} {}", job.id));
+    let mut submitted = submit(choice.apply(&spec, request_id.as_deref())).await?;
     submitted.summary += &format!(", and will {}", choice.description);
     Ok(submitted)
 }

@@ -187,7 +187,7 @@ fn rerun_inputs(viewer_name: &str, frame: Option<&JobFrame>) -> Markup {
     let starts = match frame {
         Some(frame) => frame.start_choices.iter().map(|it| (it.name, &*it.description)).collect(),
         None => vec![
-            ("", "continue each unfinished job from its checkpoint, where that is possible"),
+            ("", "continue each failed or canceled job from its checkpoint, where possible"),
             ("over", "start over"),
         ],
     };

@@ -36,8 +36,10 @@ impl StartChoice {
     #[must_use]
     pub fn checkpoint_fields(&self, request_id: Option<&str>) -> Map<String, Value> {
         let new_directory = self.parent_directory.as_ref().map(|parent| {
-            let id = hex(&super::derive_request_id(request_id, 0, parent));
-            format!("{}/run-{}", parent.trim_end_matches('/'), &id[..2 * DIRECTORY_ID_BYTES])
+            // A generated id begins with the time, so only its end is unique.
+            let id = super::derive_request_id(request_id, 0, parent);
+            let suffix = hex(&id[id.len() - DIRECTORY_ID_BYTES..]);
+            format!("{}/run-{suffix}", parent.trim_end_matches('/'))
         });
         let fields: [(&str, Value); 3] = [
             ("from", self.from.clone().into()),
