@@ -319,9 +319,7 @@ def test_a_form_acts_once_or_not_at_all(http, name):
             [shown_form] = [
                 it for it in FormParser(response.text).forms if it.action == form.action
             ]
-            assert shown_form.values[field] == value
-            # The form for a secret has its error in a banner.
-            assert shown_form.invalid_inputs == ([] if name == "secrets" else [field])
+            assert (shown_form.invalid_inputs, shown_form.values[field]) == ([field], value)
     assert http.changes_since(mark) == [], "refused, or only partly received"
 
     mark = http.mark()

@@ -43,7 +43,7 @@ class Portal:
 
 
 def user_of(page: requests.Response) -> str | None:
-    found = re.search('action="logout"><span>(.*?)<', page.text)
+    found = re.search('action="logout">.*?<span>(.*?)<', page.text)
     return found[1] if found else None
 
 

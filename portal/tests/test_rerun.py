@@ -237,7 +237,7 @@ def test_a_banner_does_not_capitalize_a_field(page):
     page.goto("submit")
     page.get_by_label("Command").fill("true")
     press(page, "Validate")
-    assert page.inner_text("#warnings").startswith("workdir: ")
+    assert "workdir: " in page.inner_text("#warnings")
 
 
 @pytest.mark.slow
