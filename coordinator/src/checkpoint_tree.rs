@@ -43,6 +43,8 @@ impl CheckpointTree {
         let mut kinds_by_path: BTreeMap<Vec<u8>, EntryKind> = BTreeMap::new();
         let mut files_by_hash = BTreeMap::new();
         let mut conflicts = BTreeSet::new();
+        // The saves that rank 0 has deleted, of which other nodes may still have had shards.
+        let mut deleted_directories = BTreeSet::new();
         for (part_index, (list, is_shared)) in parts.iter().enumerate() {
             let (manifest, mut offset) = (&list.manifest, list.data_offset());
             for content in manifest.contents() {
@@ -50,12 +52,14 @@ impl CheckpointTree {
                 files_by_hash.entry(content.sha256).or_insert(file);
                 offset += content.len;
             }
-            let is_internal = |entry: &&Entry| {
-                *is_shared || entry.path.starts_with(SNAPSHOT_METADATA_PREFIX.as_bytes())
-            };
-            for Entry { path, kind } in
-                manifest.entries().iter().filter(|entry| !is_internal(entry))
-            {
+            for Entry { path, kind } in manifest.entries().iter().filter(|_| !is_shared) {
+                let is_internal = path.starts_with(SNAPSHOT_METADATA_PREFIX.as_bytes());
+                if let (true, EntryKind::Link(target)) = (is_internal, kind) {
+                    deleted_directories.insert(target);
+                }
+                if is_internal || deleted_directories.contains(path) {
+                    continue;
+                }
                 // Skip an entry whose parent is not a directory in the merged tree. That happens if
                 // an earlier part has a file where this part has a directory.
                 let parent = path.iter().rposition(|byte| *byte == b'/').map(|end| &path[..end]);

@@ -128,6 +128,39 @@ fn an_output_has_no_shard_of_a_save_that_rank_0_deleted_just_before_its_exit() {
 }
 
 #[test]
+fn neither_a_download_nor_a_restore_has_a_shard_of_a_save_that_rank_0_deleted() {
+    let cluster = Cluster::start(2);
+    let script = r#"[ -z "$YARD_RESUME_FROM" ] || { cd $YARD_RESUME_FROM/..; echo has *; exit; }
+        save() { mkdir -p $SAVES/step-$1; printf '\0' > $SAVES/step-$1/$YARD_RANK; }
+        finish() { [ $YARD_RANK != 0 ] || { rm -rf $SAVES/step-$2; touch $SAVES/step-$1/DONE; }; }
+        save 1; finish 1 0; until [ -e $YARD_CHECKPOINT_REQUEST ]; do sleep 0.05; done
+        save 2; finish 2 1; exec sleep 1000"#;
+    let cases =
+        [("out", "out", "got0/out"), ("{format: step-*/DONE}", "$YARD_CHECKPOINT_DIR", "got1")];
+    let jobs = cases.map(|(checkpoint, saves, _)| {
+        let fields = format!("nodes: 2\ncheckpoint: {checkpoint}");
+        submit(&cluster.home, &fields, &format!("SAVES={saves}\n{script}"))
+    });
+    for job in &jobs {
+        await_durable_snapshot(&cluster.home, job, 1);
+        cluster.yard(&["checkpoint", job]).run_ok();
+    }
+    for (index, (job, (.., saves))) in jobs.iter().zip(cases).enumerate() {
+        await_durable_snapshot(&cluster.home, job, 2);
+        let download = format!("got{index}");
+        cluster.yard(&["files", "get", &format!("{job}:checkpoint"), &download]).run_ok();
+        let has = |name: &str| cluster.home.work_dir().join(saves).join(name).exists();
+        assert_eq!(["step-1", "step-2/0"].map(has), [false, true], "{saves}");
+        cluster.yard(&["cancel", job]).run_ok();
+        cluster.yard(&["wait", job]).run();
+        let retry = cluster.yard(&["retry", job]).run_ok().stdout;
+        cluster.yard(&["wait", retry.trim()]).run_ok();
+        let logs = cluster.yard(&["logs", retry.trim()]).run_ok().stdout;
+        assert_eq!(logs.matches("has step-2\n").count(), 2, "{logs}");
+    }
+}
+
+#[test]
 fn a_job_that_continues_the_best_trial_gets_its_parameters() {
     let cluster = Cluster::start(1);
     let script = r#"echo "$*"; case $* in *--lr=3*) loss=1;; *) loss=2;; esac

@@ -26,6 +26,9 @@ const ORDERED_ENTRIES_MAX: usize = 32;
 /// How many restored files are watched for a read.
 const WITNESSES_MAX: usize = 256;
 
+/// The metadata of each part with its position, in the order in which the parts were unpacked.
+type Parts = Vec<(u32, PartMetadata)>;
+
 /// A restored file, symlink or directory.
 struct Restored {
     path: PathBuf,
@@ -41,13 +44,11 @@ pub(super) fn restore(plan: &Plan, shim_dir: &Path, now_ms: u64) -> io::Result<(
     fs::create_dir_all(&store.directory)?;
     let (mut parts, mut restored) = (Vec::new(), BTreeMap::new());
     if plan.is_resumed {
-        parts = read_parts(plan.position, &unpacked)?;
-        for (position, _) in &parts {
-            fs::remove_file(unpacked.join(format!("{SNAPSHOT_METADATA_PREFIX}{position}")))?;
-        }
+        let deleted_directories;
+        (parts, deleted_directories) = take_metadata(plan.position, &unpacked)?;
         restored = move_into_place(plan, &unpacked, &parts)?;
         let _ = fs::remove_dir_all(unpacked.join(HIDDEN_OUTPUTS_NAME));
-        repeat_deletions(plan, &parts, &mut restored);
+        repeat_deletions(plan, (&parts, &deleted_directories), &mut restored);
         apply_metadata(&restored, &store.directory)?;
     }
     let listing = Listing::read(plan)?;
@@ -97,7 +98,7 @@ pub(super) fn restore(plan: &Plan, shim_dir: &Path, now_ms: u64) -> io::Result<(
 /// Deletes the files that the job had deleted, although its code or another node's part has them.
 fn repeat_deletions(
     plan: &Plan,
-    parts: &[(u32, PartMetadata)],
+    (parts, deleted_directories): (&Parts, &[String]),
     restored: &mut BTreeMap<String, Restored>,
 ) {
     for (name, modified_ns) in parts.iter().flat_map(|(_, part)| &part.deleted) {
@@ -112,11 +113,10 @@ fn repeat_deletions(
         parents.filter(|_| modified_ns.is_some()).for_each(|parent| drop(fs::remove_dir(parent)));
     }
     // The other nodes had not deleted their shards yet. The newest save of each stays.
-    let first_part = parts.iter().filter(|(position, _)| *position == 0);
-    for directory in first_part.flat_map(|(_, part)| &part.deleted_directories) {
+    for directory in deleted_directories {
         let mut saved_names = parts.iter().flat_map(|(_, part)| part.history.save.keys());
         if !saved_names.any(|name| names::below(name, directory).is_some())
-            && let Some(file) = restored.get(&**directory)
+            && let Some(file) = restored.get(directory)
         {
             let _ = fs::remove_dir_all(&file.path);
         }
@@ -124,25 +124,31 @@ fn repeat_deletions(
     restored.retain(|_, file| file.path.symlink_metadata().is_ok());
 }
 
-/// The metadata of each part with its position, in the order in which the parts were unpacked.
-fn read_parts(own_position: u32, unpacked: &Path) -> io::Result<Vec<(u32, PartMetadata)>> {
-    let mut parts = Vec::new();
-    for entry in fs::read_dir(unpacked)? {
-        let path = entry?.path();
-        let name = layout::file_name(&path);
-        let position = name.strip_prefix(SNAPSHOT_METADATA_PREFIX);
-        if let Some(position) = position.and_then(|text| text.parse::<u32>().ok()) {
+/// Reads and deletes the metadata files. Also returns the saves that rank 0 has deleted.
+fn take_metadata(own_position: u32, unpacked: &Path) -> io::Result<(Parts, Vec<String>)> {
+    let (mut parts, mut deleted_directories) = (Vec::new(), Vec::new());
+    for entry in fs::read_dir(unpacked)?.collect::<io::Result<Vec<_>>>()? {
+        let path = entry.path();
+        let Some(suffix) = layout::file_name(&path).strip_prefix(SNAPSHOT_METADATA_PREFIX) else {
+            continue;
+        };
+        if let Ok(position) = suffix.parse::<u32>() {
             parts.push((position, minicbor::decode(&fs::read(&path)?).map_err(io::Error::other)?));
+        } else if let Ok(target) = fs::read_link(&path) {
+            deleted_directories.push(names::to_text(target.as_os_str()));
+        } else {
+            continue;
         }
+        fs::remove_file(path)?;
     }
     parts.sort_by_key(|(position, _)| unpack_order(*position, own_position));
-    Ok(parts)
+    Ok((parts, deleted_directories))
 }
 
 fn move_into_place(
     plan: &Plan,
     unpacked: &Path,
-    parts: &[(u32, PartMetadata)],
+    parts: &Parts,
 ) -> io::Result<BTreeMap<String, Restored>> {
     let mut restored = BTreeMap::new();
     let mut pending = vec![(String::new(), unpacked.to_path_buf())];

@@ -38,6 +38,9 @@ pub(super) struct Selection {
     /// The files whose writers are frozen. Their versions do not show all changes.
     pub(super) frozen_names: BTreeSet<String>,
     metadata: PartMetadata,
+    /// The saves that rank 0 has deleted. The part has a symlink with the metadata prefix to each,
+    /// so that a restore and a download omit the shards that other nodes still had.
+    deleted_directories: Vec<Box<str>>,
     /// The keys of the listed files, except those that a later copy must include.
     pub(super) keys: BTreeSet<u64>,
 }
@@ -101,11 +104,6 @@ impl Selection {
             deleted: whiteouts.chain(tracker.deleted.clone()).collect(),
             history: tracker.history.clone(),
             node_count: plan.node_count,
-            deleted_directories: if plan.is_reported {
-                Vec::new()
-            } else {
-                tracker.deleted_directories()
-            },
         };
         let database = tracker.saved_database();
         let is_saved =
@@ -114,7 +112,9 @@ impl Selection {
             |name: &str| open_names.contains(name) || !plan.is_reported && is_log(tracker, name);
         let log_names =
             entries.keys().filter(|name| is_log(name) && !is_saved(name)).cloned().collect();
-        Selection { entries, log_names, frozen_names: BTreeSet::new(), metadata, keys }
+        let (frozen_names, deleted_directories) =
+            (BTreeSet::new(), tracker.deleted_directories.clone());
+        Selection { entries, log_names, frozen_names, metadata, deleted_directories, keys }
     }
 
     /// Copies the files that may change soon to the directory `copies`. Fails with `NotFound` if a
@@ -175,7 +175,11 @@ impl Selection {
             }
         }
         let to_entry = |(name, kind)| archive::Entry { path: to_bytes(names::to_path(name)), kind };
-        kinds.into_iter().map(to_entry).collect()
+        let deletions = self.deleted_directories.iter().enumerate().map(|(index, name)| {
+            let path = format!("{SNAPSHOT_METADATA_PREFIX}deleted-{index}").into();
+            archive::Entry { path, kind: EntryKind::Link(to_bytes(names::to_path(name))) }
+        });
+        kinds.into_iter().map(to_entry).chain(deletions).collect()
     }
 }
 

@@ -105,6 +105,7 @@ impl Tracking {
         let commits = Commits { examined_ns: examined_ns.unwrap_or(0), last: None };
         state.tracker.commits = plan.saves_databases.then_some(commits);
         state.tracker.needs_number = plan.needs_step;
+        state.tracker.record_save_directories(listing);
         state.captured_checksum = checksum(&state.tracker, listing);
         state
     }
@@ -266,6 +267,9 @@ impl Store {
             tracker.keep_open_logs();
         }
         tracker.record(compare((plan, &listing), tracker, has_exited), now_ms);
+        if plan.position == 0 && plan.node_count > 1 {
+            tracker.record_save_directories(&listing);
+        }
         if tracker.may_settle(now_ms, has_exited) {
             let was_restored = tracker.restored.is_some();
             // Until the last scan, it is unknown how the ranks that are ending have exited.

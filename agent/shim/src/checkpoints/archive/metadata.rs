@@ -19,10 +19,6 @@ pub(crate) struct PartMetadata {
     /// The size of the gang that saved the snapshot.
     #[n(3)]
     pub(crate) node_count: u32,
-    /// The last directories of numbered saves that the job has deleted on this node.
-    #[n(4)]
-    #[cbor(default)]
-    pub(crate) deleted_directories: Vec<Box<str>>,
 }
 
 #[derive(Clone, Copy, Debug, Encode, Decode)]

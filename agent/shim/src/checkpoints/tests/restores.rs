@@ -88,12 +88,17 @@ fn each_node_captures_only_its_own_files_and_a_deletion_reaches_the_others() {
 
 #[test]
 fn a_save_that_rank_0_has_deleted_is_deleted_on_the_other_nodes() {
-    let mut nodes = [Node::start(), Node::start()];
+    let start = |position| {
+        Node::with_plan(|plan| (plan.position, plan.node_count) = (position, 2)).restored_from(&[])
+    };
+    let mut nodes = [0, 1].map(start);
     for step in 1..=3 {
         for (rank, node) in nodes.iter_mut().enumerate() {
             node.write(&format!("out/step-{step}/rank{rank}"), "w");
             if (rank, step) == (0, 3) {
                 fs::remove_dir_all(node.path("out/step-2")).unwrap();
+                // The shards of a renamed save are still needed.
+                fs::rename(node.path("out/step-1"), node.path("out/first")).unwrap();
             }
             node.wait(SETTLE_MS);
         }

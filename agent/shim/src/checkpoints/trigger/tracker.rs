@@ -11,7 +11,7 @@
 use super::burst::Burst;
 use super::database::Commits;
 use super::history::{Comparison, History, SavedFile};
-use crate::checkpoints::files::listing::{Content, Version};
+use crate::checkpoints::files::listing::{self, Content, Listing, Version};
 use crate::checkpoints::files::names;
 use minicbor::{Decode, Encode};
 use std::cmp::Ordering;
@@ -73,9 +73,9 @@ pub(crate) struct Tracker {
     /// Unused. After a rollback, 0.26.0 cannot decode the state without this field.
     #[n(11)]
     untyped_notes: BTreeMap<String, String>,
-    /// The last directories of numbered saves in which the job has deleted files, oldest first.
+    /// See [`PartSave::deleted_directories`]. The oldest is first.
     #[n(12)]
-    pruned_directories: Vec<String>,
+    pub(crate) deleted_directories: Vec<Box<str>>,
     /// Messages for the user, by a key that prevents repetitions.
     #[n(13)]
     #[cbor(default)]
@@ -87,6 +87,10 @@ pub(crate) struct Tracker {
     #[n(15)]
     #[cbor(default)]
     pub(crate) needs_number: bool,
+    /// The directories of numbered saves, each with the version of one of its files.
+    #[n(16)]
+    #[cbor(default)]
+    save_directories: BTreeMap<String, Version>,
 }
 
 #[derive(Clone, Copy, Debug, Default, Encode, Decode)]
@@ -192,13 +196,6 @@ impl Tracker {
             let Some(file) = self.files.remove(&name) else { continue };
             if !file.is_log {
                 self.burst_at(now_ms).files.remove(&name);
-            }
-            let entry = names::numbered_entry(&name, false).map(|entry| entry.name);
-            if let Some(directory) = entry.filter(|entry| *entry != name) {
-                self.pruned_directories.retain(|other| other != directory);
-                self.pruned_directories.push(directory.into());
-                self.pruned_directories
-                    .drain(..self.pruned_directories.len().saturating_sub(DELETED_DIRECTORIES_MAX));
             }
             match file.owner {
                 Owner::Code => self.deleted.insert(name, None),
@@ -403,15 +400,26 @@ impl Tracker {
             save_count: self.history.save_count,
             resume_check: self.resume_check,
         });
-        PartSave { sequence: self.sequence, save, deleted_directories: self.deleted_directories() }
+        let deleted_directories = self.deleted_directories.clone();
+        PartSave { sequence: self.sequence, save, deleted_directories }
     }
 
-    /// See [`PartSave::deleted_directories`].
-    pub(crate) fn deleted_directories(&self) -> Vec<Box<str>> {
-        let is_gone = |directory: &&String| {
-            !self.files.keys().any(|name| names::below(name, directory).is_some())
-        };
-        self.pruned_directories.iter().filter(is_gone).map(|name| name.as_str().into()).collect()
+    /// Finds the saves that the job has deleted. One that it has renamed still needs its shards.
+    pub(crate) fn record_save_directories(&mut self, listing: &Listing) {
+        let exists = |name: &str| listing.entries.contains_key(name);
+        for (name, version) in self.save_directories.extract_if(.., |name, _| !exists(name)) {
+            if listing.files().all(|(_, entry)| entry.version != version) {
+                self.deleted_directories.push(name.into());
+            }
+        }
+        let deleted = &mut self.deleted_directories;
+        deleted.retain(|name| !exists(name));
+        deleted.drain(..deleted.len().saturating_sub(DELETED_DIRECTORIES_MAX));
+        let saved = listing.files().filter(|(name, _)| !listing::is_in_temporary(name));
+        self.save_directories.extend(saved.filter_map(|(name, entry)| {
+            let save = names::numbered_entry(name, false).filter(|save| save.name != name)?;
+            Some((save.name.into(), entry.version))
+        }));
     }
 
     fn burst_at(&mut self, now_ms: u64) -> &mut Burst {
