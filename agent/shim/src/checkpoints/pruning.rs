@@ -5,16 +5,20 @@ use super::files::layout::{self, Candidate};
 use super::files::names;
 use super::files::plan::Plan;
 use super::state::Store;
+use super::trigger::tracker::Tracker;
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::{fs, io};
+use yard_common::save_name::save_number;
 use yard_core::checkpoints::KEPT_STEPS_MAX;
 
 /// For a `checkpoint.format`, the steps of the checkpoint at `step` and of the newest earlier ones,
 /// highest first. Empty if this node has no entry that matches for that checkpoint.
-pub(super) fn kept_steps(plan: &Plan, step: u64) -> Vec<u64> {
-    let steps = numbered_checkpoints(plan).into_iter().map(|(step, _)| step);
-    let steps: Vec<u64> = steps.filter(|other| *other <= step).take(KEPT_STEPS_MAX).collect();
-    if steps.first() == Some(&step) { steps } else { Vec::new() }
+pub(super) fn kept_steps(plan: &Plan, tracker: &Tracker, step: u64) -> Vec<u64> {
+    let mut steps = BTreeSet::from_iter(numbered_checkpoints(plan).into_iter().map(|it| it.0));
+    let has_step = steps.contains(&step);
+    steps.extend(tracker.save_directories.keys().filter_map(|name| save_number(name)));
+    steps.range(..=step).rev().take(KEPT_STEPS_MAX).copied().filter(|_| has_step).collect()
 }
 
 /// Deletes the checkpoints before `current_step` that are not among the first node's `kept_steps`.
@@ -64,8 +68,8 @@ pub(super) fn delete_obsolete_saves(
     })
 }
 
-/// The checkpoints in the job's format that have a step in their name, highest first. Of
-/// Lightning's, only the directories count, since a file has no shards.
+/// The checkpoints in the job's format that have a step in their name. Of Lightning's, only the
+/// directories count, since a file has no shards.
 fn numbered_checkpoints(plan: &Plan) -> Vec<(u64, PathBuf)> {
     let list = |format| layout::list_candidates(&format, &plan.roots[0].on_node).ok();
     let candidates = plan.parse_format().and_then(list).unwrap_or_default();
@@ -73,7 +77,5 @@ fn numbered_checkpoints(plan: &Plan) -> Vec<(u64, PathBuf)> {
         let sharded_step = || layout::step_in_name(&path).filter(|_| path.is_dir());
         Some((step.or_else(sharded_step)?, path))
     };
-    let mut checkpoints: Vec<_> = candidates.into_iter().filter_map(with_step).collect();
-    checkpoints.sort_by(|left, right| right.cmp(left));
-    checkpoints
+    candidates.into_iter().filter_map(with_step).collect()
 }

@@ -53,16 +53,17 @@ pub(super) fn watch(shim_dir: &Path, known_sequence: u64, known_steps: &[u64]) -
         pause = SCAN_PAUSE;
         let Some(plan) = store.plan()? else { continue };
         let started_at = Instant::now();
-        let mut news = store.update(|state| {
+        let news = store.update(|state| {
             store.scan(&plan, state, (boot_clock_ms(), Ranks::Running))?;
             if state.tracker.burst.is_some() {
                 pause = BUSY_SCAN_PAUSE;
             }
-            Ok(take_news(&plan, state, known_sequence))
+            let mut news = take_news(&plan, state, known_sequence);
+            if plan.is_reported && plan.position == 0 && plan.node_count > 1 {
+                news.kept_steps = pruning::kept_steps(&plan, &state.tracker, news.step);
+            }
+            Ok(news)
         })?;
-        if plan.is_reported && plan.position == 0 && plan.node_count > 1 {
-            news.kept_steps = pruning::kept_steps(&plan, news.step);
-        }
         let has_pruned = !news.kept_steps.is_empty() && news.kept_steps != known_steps;
         if news.sequence.is_some() || !news.notes.is_empty() || news.has_exited || has_pruned {
             return Ok(news);

@@ -1,6 +1,8 @@
 //! Late files, pointer files and deletions of a job with only `checkpoint.format`.
 
 use super::reports::{Node, foreign_input, input};
+use crate::checkpoints::files::plan::Plan;
+use crate::checkpoints::state::{Ranks, Store};
 use crate::checkpoints::{CaptureInput, pruning};
 use std::fs;
 use std::path::Path;
@@ -81,7 +83,6 @@ fn tensorflow_resumes_from_its_prefix_and_any_other_index_file_from_itself() {
 
 #[test]
 fn the_checkpoints_that_rank_0_has_deleted_are_deleted_on_the_other_nodes() {
-    let kept_steps = |node: &Node, step| pruning::kept_steps(&node.plan, step);
     let first_node = Node::with_files(Some("s-*/DONE"), &["s-2/DONE", "s-4/DONE", "s-100/DONE"]);
     assert_eq!([kept_steps(&first_node, 4), kept_steps(&first_node, 3)], [vec![4, 2], vec![]]);
     let full_list = (4..).take(KEPT_STEPS_MAX).collect::<Vec<u64>>().into_iter().rev().collect();
@@ -98,8 +99,29 @@ fn the_checkpoints_that_rank_0_has_deleted_are_deleted_on_the_other_nodes() {
 #[test]
 fn the_first_node_lists_the_sharded_checkpoints_of_the_trainer_and_of_lightning() {
     let trainer = Node::with_files(Some("huggingface"), &["checkpoint-9/a", "checkpoint-10/a"]);
-    assert_eq!(pruning::kept_steps(&trainer.plan, 10), [10, 9]);
+    assert_eq!(kept_steps(&trainer, 10), [10, 9]);
     let names = ["v0/step=10.ckpt/a", "v0/step=9.ckpt/a", "v0/step=8.ckpt", "v0/last.ckpt/a"];
     let lightning = Node::with_files(Some("lightning"), &names);
-    assert_eq!(pruning::kept_steps(&lightning.plan, 10), [10, 9]);
+    assert_eq!(kept_steps(&lightning, 10), [10, 9]);
+}
+
+#[test]
+fn a_checkpoint_that_rank_0_has_renamed_is_kept_until_rank_0_deletes_it() {
+    let node = Node::with_files(Some("step-*/DONE"), &["step-1/DONE", "step-2/DONE"]);
+    assert_eq!(kept_steps(&node, 2), [2, 1]);
+    fs::rename(node.path("step-1"), node.path("best")).unwrap();
+    assert_eq!(kept_steps(&node, 2), [2, 1]);
+    fs::remove_dir_all(node.path("best")).unwrap();
+    assert_eq!(kept_steps(&node, 2), [2]);
+}
+
+/// The steps that `node` announces after a scan, as the first node of a gang.
+fn kept_steps(node: &Node, step: u64) -> Vec<u64> {
+    let plan = Plan { node_count: 2, ..node.plan.clone() };
+    let store = Store::of(node.shim_dir.path());
+    let scan = store.update(|state| {
+        store.scan(&plan, state, (0, Ranks::Running))?;
+        Ok(pruning::kept_steps(&plan, &state.tracker, step))
+    });
+    scan.unwrap()
 }

@@ -20,7 +20,7 @@ const JOB_DIRECTORY: &str = "/run/yard-checkpoint";
 
 /// The first of two nodes. Its job keeps one checkpoint.
 pub(super) struct Node {
-    shim_dir: TempDir,
+    pub(super) shim_dir: TempDir,
     pub(super) plan: Plan,
 }
 

@@ -87,10 +87,10 @@ pub(crate) struct Tracker {
     #[n(15)]
     #[cbor(default)]
     pub(crate) needs_number: bool,
-    /// The directories of numbered saves, each with the version of one of its files.
+    /// The directories of numbered saves, even renamed ones, each with the version of a file.
     #[n(16)]
     #[cbor(default)]
-    save_directories: BTreeMap<String, Version>,
+    pub(crate) save_directories: BTreeMap<String, Version>,
 }
 
 #[derive(Clone, Copy, Debug, Default, Encode, Decode)]
@@ -407,12 +407,10 @@ impl Tracker {
     /// Finds the saves that the job has deleted. One that it has renamed still needs its shards.
     pub(crate) fn record_save_directories(&mut self, listing: &Listing) {
         let exists = |name: &str| listing.entries.contains_key(name);
-        for (name, version) in self.save_directories.extract_if(.., |name, _| !exists(name)) {
-            if listing.files().all(|(_, entry)| entry.version != version) {
-                self.deleted_directories.push(name.into());
-            }
-        }
+        let versions: BTreeSet<Version> = listing.files().map(|(_, it)| it.version).collect();
+        let is_gone = |name: &String, it: &mut Version| !exists(name) && !versions.contains(it);
         let deleted = &mut self.deleted_directories;
+        deleted.extend(self.save_directories.extract_if(.., is_gone).map(|(name, _)| name.into()));
         deleted.retain(|name| !exists(name));
         deleted.drain(..deleted.len().saturating_sub(DELETED_DIRECTORIES_MAX));
         let saved = listing.files().filter(|(name, _)| !listing::is_in_temporary(name));
