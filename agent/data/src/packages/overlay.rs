@@ -119,7 +119,8 @@ pub(super) fn add_bytecode_hook(environment: &Path, directory: &Path) -> io::Res
     for site_packages in site_packages_directories(environment) {
         fs::write(site_packages.join("_yard_bytecode.py"), include_str!("bytecode.py"))?;
         let line = format!("import _yard_bytecode; _yard_bytecode.redirect({directory})\n");
-        fs::write(site_packages.join("_yard_bytecode.pth"), line)?;
+        // Python runs these files in the order of their names, and the others import modules.
+        fs::write(site_packages.join("0_yard_bytecode.pth"), line)?;
     }
     Ok(())
 }

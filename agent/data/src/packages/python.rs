@@ -5,11 +5,16 @@ use super::pyproject::Project;
 use super::request::{DependencyFormat, RequestedPackages};
 use super::text_file::read_and_convert_to_utf8;
 use super::{PackageFailure, find_program};
+use std::fs;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
+use yard_agent_base::cache::compute_key;
 
 /// The file that pins the version of a project.
 const VERSION_FILE: &str = ".python-version";
+const PRINT_VERSION: &str =
+    "import sys; print(sys.version, sys.base_prefix); print(sys.executable)";
 /// Prints the wheels that `python -m venv` installs, which Python or its distribution provides.
 const PRINT_SEED_WHEELS: &str = "import glob, os, sys, sysconfig
 directories = (sysconfig.get_config_var('WHEEL_PKG_DIR') or '/nowhere',
@@ -117,13 +122,23 @@ impl PythonSearch<'_> {
         Some(PathBuf::from(stdout.trim())).filter(|path| path.is_absolute())
     }
 
+    /// Starting Python is slow, so its answer is cached, unless `path` only launches another file.
     fn probe(&self, path: PathBuf) -> Result<Python, PackageFailure> {
-        let version = run_python(&path, "import sys; print(sys.version, sys.base_prefix)");
-        let version = version.map_err(|cause| {
+        let file = path.metadata().map(|it| (it.dev(), it.ino(), it.ctime(), it.ctime_nsec())).ok();
+        let key = compute_key([format!("{path:?} {file:?}").as_bytes()]);
+        let record = self.uv_cache.with_file_name(format!("python-{key}"));
+        if let Some(version) = fs::read_to_string(&record).ok().filter(|it| it.ends_with('\n')) {
+            return Ok(Python { path, version: version.trim_end().into() });
+        }
+        let output = run_python(&path, PRINT_VERSION).map_err(|cause| {
             let (path, node) = (path.display(), self.node);
             PackageFailure::node_error(format!("cannot run {path} on node {node}: {cause}"))
         })?;
-        Ok(Python { path, version })
+        let (version, executable) = output.rsplit_once('\n').unwrap_or((&output, ""));
+        if fs::canonicalize(executable).ok() == path.canonicalize().ok() {
+            let _ = fs::write(record, format!("{version}\n"));
+        }
+        Ok(Python { path, version: version.into() })
     }
 
     fn missing(&self, source: &str, version: &str) -> PackageFailure {
@@ -147,4 +162,29 @@ fn run_python(path: &Path, code: &str) -> Result<String, String> {
     let output = output.map_err(|error| error.to_string())?;
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).trim().to_string();
     if output.status.success() { Ok(text(&output.stdout)) } else { Err(text(&output.stderr)) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::os::unix::fs::PermissionsExt;
+
+    #[test]
+    fn an_interpreter_is_started_once_and_a_launcher_of_others_each_time() {
+        let directory = tempfile::tempdir().unwrap();
+        let search = PythonSearch {
+            packages: &RequestedPackages::default(),
+            variables: &Variables::new(),
+            uv: Path::new("uv"),
+            uv_cache: directory.path().join("uv"),
+            node: "n1",
+        };
+        for (name, executable, is_cached) in [("python", "$0", true), ("shim", "/bin/sh", false)] {
+            let path = directory.path().join(name);
+            fs::write(&path, format!("#!/bin/sh\necho 3.$$; echo {executable}")).unwrap();
+            fs::set_permissions(&path, fs::Permissions::from_mode(0o755)).unwrap();
+            let [first, second] = [(); 2].map(|()| search.probe(path.clone()).unwrap());
+            assert_eq!(first == second, is_cached, "{name}");
+        }
+    }
 }
