@@ -70,6 +70,7 @@ pub(crate) async fn submit(user: &AuthenticatedUser, submission: Submission) -> 
         workspace,
         spec: text.clone(),
         dry_run,
+        retried_job_id: clone,
         ..Default::default()
     };
     if let Some(job_id) = clone {

@@ -88,6 +88,9 @@ pub async fn start_choices(
     // The trials of a new search have other numbers.
     if let Some(newest) = newest.filter(|_| spec.search.is_none()) {
         let description = match job.ended {
+            Some(_) if task.is_none() && is_partly_done(job) => {
+                format!("continue from {newest}; a finished task that runs starts again")
+            }
             Some(_) => format!("continue from {newest}"),
             None => format!("wait for job {}, and continue from its end (now {newest})", job.id),
         };
@@ -97,6 +100,11 @@ pub async fn start_choices(
         choices.insert(position, StartChoice { from, ..StartChoice::new("continue", description) });
     }
     choices
+}
+
+/// Whether some tasks of an array have succeeded, but the array has not.
+fn is_partly_done(job: &v1::Job) -> bool {
+    job.state() != v1::JobState::Succeeded && job.counts.is_some_and(|it| it.succeeded > 0)
 }
 
 /// The choice with this name. Every job can start over.
@@ -126,7 +134,7 @@ fn choices_in_shared_directory(
     }
     let continuation = match (newest, &checkpoint.format) {
         (Some(newest), Some(_)) => {
-            format!("continue from {newest}, or a later one in `{directory}`")
+            format!("continue from {newest} or a later one, if its nodes have `{directory}`")
         }
         (None, Some(_)) => format!("continue from the newest checkpoint in `{directory}`, if any"),
         (newest, None) => format!(

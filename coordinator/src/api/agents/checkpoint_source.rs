@@ -12,6 +12,7 @@ use std::sync::Arc;
 use yard_common::id::{AllocationId, LogIndex, NodeId, TaskId};
 use yard_common::spec::JobSpec;
 use yard_common::spec::producer::Producer;
+use yard_common::state::JobState;
 use yard_convert::TaskIndices;
 use yard_core::checkpoints::{CheckpointEvent, ManagedCheckpoint, ResumePlan, TaskCheckpoints};
 use yard_core::command::{Actor, Command, NodeCommand, Role};
@@ -24,6 +25,8 @@ struct SourceTask {
     /// as the task that resumes. Such a source task may have failed before its first checkpoint.
     /// That is no error if another task of its array has a checkpoint.
     is_matched_by_index: bool,
+    /// The `checkpoint.from_step`.
+    step: Option<u64>,
 }
 
 impl Api {
@@ -37,19 +40,12 @@ impl Api {
         plan: ResumePlan,
     ) -> Result<ResumePlan, Refusal> {
         let Some((task, _)) = state.managed_task_of(allocation) else { return Ok(plan) };
-        let spec = JobSpec::from_json(&state.jobs[task.job].spec);
-        let spec = spec.map_err(|problems| Refusal::from(&problems))?;
-        let Some(producer) = spec.checkpoint.as_ref().and_then(|settings| settings.from.as_ref())
-        else {
-            return Ok(plan);
-        };
-        let source = match self.find_source_task(&state, task, producer) {
-            Ok(source) => source,
-            Err(problem) => return Ok(ResumePlan { source_problem: Some(problem), ..plan }),
+        let source = match self.find_start(&state, task) {
+            Ok(Some(source)) => source,
+            result => return Ok(ResumePlan { source_problem: result.err(), ..plan }),
         };
         let source_record = state.checkpoints.tasks.get(&source.id);
-        let from_step = spec.checkpoint.as_ref().and_then(|settings| settings.from_step);
-        let best_number = match from_step.map(|step| u64::from(step.get())) {
+        let best_number = match source.step {
             None => source_record.and_then(|record| Some(record.best_available(&state)?.number)),
             Some(step) => match number_of_step(&state, source.id, step) {
                 Ok(number) => Some(number),
@@ -63,6 +59,30 @@ impl Api {
             state = self.fresh_state(/* min_index */ LogIndex(0)).await?;
         }
         Ok(plan_from_source(&state, &source, chosen_number(&state, allocation), plan))
+    }
+
+    /// Finds the task from whose checkpoint `task` starts, if any. The retry of a failed array
+    /// repeats a finished task from that task's own start: after its last checkpoint, it would
+    /// write no results.
+    fn find_start(&self, state: &Arc<State>, task: TaskId) -> Result<Option<SourceTask>, String> {
+        let mut job = &state.jobs[task.job];
+        loop {
+            let spec = JobSpec::from_json(&job.spec).map_err(|problems| problems.to_string())?;
+            let Some(settings) = &spec.checkpoint else { return Ok(None) };
+            let Some(producer) = &settings.from else { return Ok(None) };
+            let source = self.find_source_task(state, task, producer)?;
+            let original = &state.jobs[source.id.job];
+            let status = original.tasks.get(source.id.index);
+            if !(source.is_matched_by_index
+                && job.compiled.retried_job == Some(source.id.job)
+                && original.state != JobState::Succeeded
+                && status.is_some_and(|status| status.phase == TaskPhase::Succeeded))
+            {
+                let step = settings.from_step.map(|step| step.get().into());
+                return Ok(Some(SourceTask { step, ..source }));
+            }
+            job = original;
+        }
     }
 
     /// Finds the source of a task, with the current permissions of the task's owner. The error is a
@@ -94,6 +114,7 @@ impl Api {
             return Ok(SourceTask {
                 id: TaskId { job: trial.job, index },
                 is_matched_by_index: false,
+                step: None,
             });
         }
         let is_matched_by_index = producer.task.is_none() && source_job.tasks.range().len > 1;
@@ -102,7 +123,7 @@ impl Api {
         // Without a `user_index`, this selects the source job's first task.
         let index = task_position(source_job, user_index, /* legacy_index */ 0)
             .map_err(|_| format!("job {id} has no task {}", user_index.unwrap_or(0)))?;
-        Ok(SourceTask { id: TaskId { job: id, index }, is_matched_by_index })
+        Ok(SourceTask { id: TaskId { job: id, index }, is_matched_by_index, step: None })
     }
 }
 
