@@ -323,13 +323,14 @@ pub async fn runs_with_parameters<'a>(
     count_max: usize,
 ) -> Result<Vec<Run<'a>>, Error> {
     let mut remaining_count = count_max;
+    let job_ids: Vec<u64> = jobs.iter().map(|job| job.id).collect();
     let mut reads = Vec::new();
     for job in jobs {
         if remaining_count == 0 {
             cluster.emit_note(format!("job {} and older ones are not ranked", job.id));
             break;
         }
-        reads.push(runs_of_job(cluster, job, remaining_count));
+        reads.push(runs_of_job(cluster, job, remaining_count, &job_ids));
         remaining_count = remaining_count.saturating_sub(job.task_count as usize);
     }
     let (runs_by_job, arguments): (Vec<_>, Vec<_>) =
@@ -344,11 +345,13 @@ pub async fn runs_with_parameters<'a>(
     Ok(all_runs)
 }
 
-/// The first `count_max` runs of a job, and the arguments of its command.
+/// The first `count_max` runs of a job, and the arguments of its command. Omits the tasks that it
+/// has inherited from one of `listed_job_ids`.
 async fn runs_of_job<'a>(
     cluster: &Cluster,
     job: &'a v1::Job,
     count_max: usize,
+    listed_job_ids: &[u64],
 ) -> Result<(Vec<Run<'a>>, Option<Arguments>), Error> {
     let job_response = cluster.client.job(v1::GetJobRequest { job_id: job.id }).await?;
     let spec = JobSpec::from_json(&job_response.spec).ok();
@@ -365,8 +368,13 @@ async fn runs_of_job<'a>(
             job.id
         ));
     }
+    let mut repeated_count = 0;
     for same_state_tasks in first_task_ranges(cluster, job.id, count_max).await? {
         let range = same_state_tasks.tasks.unwrap_or_default();
+        if same_state_tasks.inherited_from_job_id.is_some_and(|id| listed_job_ids.contains(&id)) {
+            repeated_count += range.len as usize;
+            continue;
+        }
         for task_index in
             (range.first..range.first.saturating_add(range.len)).take(count_max - runs.len())
         {
@@ -375,7 +383,7 @@ async fn runs_of_job<'a>(
             runs.push(Run { job, task, parameters, search: search.clone() });
         }
     }
-    let omitted_count = (job.task_count as usize).saturating_sub(runs.len());
+    let omitted_count = (job.task_count as usize).saturating_sub(runs.len() + repeated_count);
     if omitted_count > 0 {
         cluster.emit_note(format!("{omitted_count} further tasks of job {} are not shown", job.id));
     }

@@ -101,7 +101,7 @@ fn read_metrics(database: &Database, job_id: u64, cursor: &str) -> v1::ReadMetri
     let first_task = 0;
     let tasks_max = 1_000;
     let (response, _) =
-        database.read(|db| db.read_series(&request, first_task, tasks_max)).unwrap();
+        database.read(|db| db.read_series(&request, &[], first_task, tasks_max)).unwrap();
     response
 }
 

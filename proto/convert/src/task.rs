@@ -119,15 +119,15 @@ pub fn task_runs(
     let indices = TaskIndices::for_job(&job.compiled);
     let spec = job.compiled.array.as_ref().and_then(|_| JobSpec::from_json(&job.spec).ok());
     let mut rows = Vec::new();
-    for (run, status) in job.tasks.within(positions) {
-        if !include_status(status) {
-            continue;
-        }
+    let runs = job.tasks.within(positions).filter(|(_, status)| include_status(status));
+    let runs = runs.flat_map(|(run, status)| split_by_source(job, run).map(move |it| (it, status)));
+    for (run, status) in runs {
         if rows.len() >= rows_max {
             return (rows, Some(run.first));
         }
         for user_range in indices.to_user_ranges(run) {
             let mut row = task_run_to_proto(state, user_range, status);
+            row.inherited_from_job_id = job.source_of_task(run.first).map(|id| id.0);
             if let Some(spec) = spec.as_ref().filter(|_| run.len == 1) {
                 row.parameters = task_parameters(job, spec, user_range.first);
             }
@@ -135,6 +135,17 @@ pub fn task_runs(
         }
     }
     (rows, None)
+}
+
+/// Splits a run where the job that has run its tasks changes.
+fn split_by_source(job: &Job, run: TaskRange) -> impl Iterator<Item = TaskRange> {
+    let inherited = job.inherited_tasks.as_deref().unwrap_or_default();
+    let later = &inherited[inherited.partition_point(|it| it.tasks.end() <= run.first)..];
+    let edges = later.iter().flat_map(|it| [it.tasks.first, it.tasks.end()]);
+    let ends = edges.take_while(move |edge| *edge < run.end()).chain([run.end()]);
+    let mut first = run.first;
+    let until = move |end| TaskRange::between(std::mem::replace(&mut first, end), end);
+    ends.filter(move |end| *end > run.first).map(until).filter(|range| range.len > 0)
 }
 
 fn task_run_to_proto(state: &State, user_range: TaskRange, status: &TaskStatus) -> v1::TaskRun {

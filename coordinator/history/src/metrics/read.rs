@@ -43,10 +43,11 @@ struct TaskOverview {
 
 impl ReadTransaction<'_> {
     /// Reads a page of series, starting at `first_task`. Also returns the first task of the next
-    /// page, if there is one.
+    /// page, if there is one. `inherited` has the tasks that earlier jobs have run.
     pub fn read_series(
         &self,
         request: &v1::ReadMetricsRequest,
+        inherited: &[(TaskRange, u64)],
         first_task: u32,
         tasks_max: usize,
     ) -> Result<(v1::ReadMetricsResponse, Option<u32>)> {
@@ -55,16 +56,14 @@ impl ReadTransaction<'_> {
         let after_cursor =
             self.resolve_cursor(parse_cursor(&request.cursor).unwrap_or_default())?;
         let task_range = request.tasks.unwrap_or(v1::TaskRange { first: 0, len: u32::MAX });
-        let mut tasks = self.tasks_with_metrics(
-            TaskKey { job, task: first_task.max(task_range.first) },
-            tasks_max + 1,
-        )?;
-        tasks.retain(|task| task - task_range.first < task_range.len);
+        let start = TaskKey { job, task: first_task.max(task_range.first) };
+        let mut tasks = self.task_sources(start, inherited, tasks_max + 1)?;
+        tasks.retain(|task, _| task - task_range.first < task_range.len);
         let mut series = Vec::new();
         let mut warnings = BTreeSet::new();
         let mut point_count = 0;
         let mut next_task = None;
-        for (page_task_count, task) in tasks.into_iter().enumerate() {
+        for (page_task_count, (task, job)) in tasks.into_iter().enumerate() {
             if page_task_count == tasks_max || point_count >= PAGE_POINTS_MAX {
                 next_task = Some(task);
                 break;

@@ -94,8 +94,11 @@ impl Api {
         };
         let first_task = page::after_number::<u32>(request.page.as_ref())?.unwrap_or(0);
         let tasks_max = page::rows_max(request.page.as_ref());
-        let (mut response, next_task) =
-            self.history.read(move |db| db.read_series(&request, first_task, tasks_max)).await?;
+        let inherited = inherited_tasks(&view.state, request.job_id);
+        let read = self
+            .history
+            .read(move |db| db.read_series(&request, &inherited, first_task, tasks_max));
+        let (mut response, next_task) = read.await?;
         let extra_problems = None;
         response.warnings.extend(self.history_warnings(extra_problems));
         let page = Some(view.page_info(next_task.map(|task| task.to_string())));
