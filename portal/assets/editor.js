@@ -70,6 +70,7 @@
 
   function restoreDraft({ savedMs, values }) {
     if (values.mode !== mode) return location.replace(urlOfTab(values.mode));
+    const isOutdated = (values.revision ?? "0") !== form.elements.revision.value;
     for (const control of form.querySelectorAll("input, textarea")) {
       if (control.type === "checkbox") control.checked = control.name in values;
       else if (control.type === "radio") control.checked = control.value === values[control.name];
@@ -78,7 +79,9 @@
       if (section && control.value) section.open = true;
     }
     const time = new Date(savedMs).toLocaleString([], { dateStyle: "medium", timeStyle: "short" });
-    showDraftNotice(`Your draft from ${time} was restored. This job was not submitted.`);
+    const notice = `Your draft from ${time} was restored. This job was not submitted.`;
+    const advice = " The original has changed since: discard the draft for its current settings.";
+    showDraftNotice(isOutdated ? notice + advice : notice);
     if (mode === "yaml") check();
     else byId("comments-warning").hidden = !values.commented_yaml;
   }

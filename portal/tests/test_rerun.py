@@ -66,6 +66,19 @@ def test_a_rerun_and_a_clone_have_the_changed_settings(ui: Api):
         assert settings == ("1m", -50, 2)
 
 
+def test_the_spec_and_a_draft_say_that_the_job_has_changed(page, ui: Api):
+    job = submit("changed", "true", hold=True, time_limit="4h")
+    page.goto(f"submit?clone={job}")
+    page.locator("#input-name").fill("draft")
+    yard(f"set {job} --time-limit 9h")
+    yard(f"cancel {job}")
+    assert "was changed after its submission" in text_of(ui, f"jobs/{job}/spec")
+    page.reload()
+    expect(page.locator("#draft")).to_contain_text("The original has changed since")
+    press(page, "Discard draft")
+    expect(page.locator("#input-time_limit")).to_have_value("9h")
+
+
 def test_a_job_and_its_copies_link_to_each_other(ui: Api):
     job = cancelled()
     for action in "rerun", "clone":
@@ -132,12 +145,26 @@ def test_an_array_can_start_over(page):
     assert yard(f"logs '{rerun}[1]'").startswith("from 0")
 
 
+def test_a_finished_task_is_repeated_from_its_own_start(ui: Api):
+    def steps(last_line, **checkpoint):
+        script, checkpoint = TRAIN.replace("exit 3", last_line), {"mode": "published", **checkpoint}
+        return finished(submit("steps", script, retry="none", array="0-1", checkpoint=checkpoint))
+
+    job = steps("exit $YARD_TASK_INDEX", **{"from": steps("true")})
+    clone = ui(f"jobs/{job}/clone", {"changes": {"checkpoint": {"from": job}}})["job_ids"][0]
+    for copy in yard(f"retry {job}"), clone:
+        lines = [yard(f"logs '{finished(copy)}[{task}]'").splitlines()[0] for task in (0, 1)]
+        assert lines == ["from 40", "from 80"]
+
+
 def test_a_shared_directory_is_continued_or_left_alone(page, ui: Api):
     directory = str(Path.home() / "saves")
     checkpoint = {"dir": directory, "format": "step-*"}
     job = finished(submit("shared", TRAIN, retry="none", checkpoint=checkpoint))
     open_rerun(page, job)
     assert starts(page)[0].startswith(f"continue from step 40 of job {job}")
+    protection = f"Protected by checkpointsOnly on nodes that share {directory}, up to step 40"
+    assert protection in text_of(ui, f"jobs/{job}")
     for start, line in ("over", "from 0"), ("over", "from 0"), ("continue", "from 40"):
         assert first_line(ui(f"jobs/{job}/rerun", {"start": start})["job_ids"][0]) == line
 
@@ -181,7 +208,7 @@ def test_a_selection_is_suspended_changed_resumed_and_rerun(page):
             page.get_by_label("Priority").fill("-7")
         press(page, f"{action} the selected jobs")
         assert [shown(f"show {job}")[key] for job in jobs] == [value, value]
-    expect(page.get_by_role("status")).to_contain_text("2 jobs rerun as")
+    expect(page.get_by_role("status")).to_contain_text(f"2 jobs rerun: {jobs[0]} as")
 
 
 def test_a_resumed_job_is_not_listed_as_suspended():

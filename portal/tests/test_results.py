@@ -140,6 +140,17 @@ def test_a_generated_array_and_its_retry_equal_the_cli(ui, seed):
         assert winners(ui, address) == []
     check_counts(ui, job, "task")
     check_counts(ui, retry, "task")
+    # The retry has run one task, and has inherited the others with their curves.
+    assert len(leaderboard(ui, f"experiments/{name}")) == 5
+    inherited = (leader + 1) % 4
+    assert f"Inherited from {job}[{inherited}]" in page_text(ui, f"jobs/{retry}?task={inherited}")
+    assert str(curves[inherited][0]) in yard(f"metrics '{retry}[{inherited}]' -o jsonl")
+
+
+def test_equal_values_are_marked_as_tied(ui):
+    job = scripted("tied", "iou", [[1], [2], [2]], [], array="0-2")
+    rows = leaderboard(ui, f"jobs/{job}?metric=iou&goal=max").values()
+    assert [cells[1] for cells in rows] == ["Best (tied)", "2nd (tied)", "3rd"]
 
 
 @pytest.mark.slow

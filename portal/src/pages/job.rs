@@ -23,12 +23,12 @@ mod waiting;
 pub(super) use commands::copyable_command;
 
 use super::job_buttons::Permissions;
-use super::job_frame::JobFrame;
+use super::job_frame::{JobFrame, job_url};
 use super::runs::{self, RunQuery};
 use super::{goodput_card, item_cards, outputs, stacks_card, task_charts, timeline};
 use crate::app::AuthenticatedUser;
 use crate::error::Result;
-use crate::html::card;
+use crate::html::{self, card};
 use crate::input::Query;
 use crate::python;
 use axum::extract::Path;
@@ -116,6 +116,12 @@ pub(super) async fn spec_page(
     let launcher = frame.function().and_then(|_| spec.as_object_mut()?.remove_entry("command"));
     let content = html! {
         pre { (output::render_yaml(&spec)) }
+        @if frame.job.revision > 0 {
+            p.footnote {
+                "The job was changed after its submission. Its current time limit and priority are "
+                "on the " (html::link(&job_url(job_id, "", query.task), "Summary")) " tab."
+            }
+        }
         @if let Some(field) = launcher {
             details #launcher {
                 summary { (python::LAUNCHER_TITLE) }
@@ -126,7 +132,7 @@ pub(super) async fn spec_page(
             div.row { a.button href={ "submit?clone=" (job_id) } { "Clone all tasks" } }
         }
     };
-    let body = card("Fields that differ from their defaults", content);
+    let body = card("Submitted fields that differ from their defaults", content);
     Ok(frame.wrap_in_page(&viewer, "/spec", body).respond(&viewer))
 }
 

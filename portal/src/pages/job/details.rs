@@ -93,9 +93,13 @@ fn describe_protection(
     {
         return Some("Yes, saved results are not computed again".into());
     }
-    if spec.checkpoint.is_none() {
-        return Some("No".into());
-    }
+    let Some(checkpoint) = &spec.checkpoint else { return Some("No".into()) };
+    // The cluster neither copies that directory, nor knows which nodes can read it.
+    let answer = if checkpoint.is_managed() {
+        "Yes".into()
+    } else {
+        format!("Only on nodes that share {}", checkpoint.dir)
+    };
     let (status, report) = match frame.task {
         Some(_) => (&explanation.managed_checkpoints, &explanation.checkpoint),
         None => (&details.managed_checkpoints, &job.checkpoint),
@@ -107,12 +111,14 @@ fn describe_protection(
         None => report.as_ref().map(|it| (it.task_index, it.is_snapshot, it.step)),
     };
     Some(match newest {
-        None if frame.has_finished() => "No, none is saved".into(),
+        None if frame.has_finished() => "Turned on, but none is saved".into(),
         None => "Not yet, none is saved".into(),
         Some((task, is_snapshot, step)) if frame.is_whole_array() => {
-            format!("Yes, such as task {task} up to {} {step}", step_noun(is_snapshot))
+            format!("{answer}, such as task {task} up to {} {step}", step_noun(is_snapshot))
         }
-        Some((_, is_snapshot, step)) => format!("Yes, up to {} {step}", step_noun(is_snapshot)),
+        Some((_, is_snapshot, step)) => {
+            format!("{answer}, up to {} {step}", step_noun(is_snapshot))
+        }
     })
 }
 

@@ -4,7 +4,7 @@ use super::progress::StepProgress;
 use super::usage::{ATTEMPTS_MAX, PricedAttempts, Usage};
 use crate::html::{self, stat_card};
 use crate::outcomes::Outcomes;
-use crate::pages::job_frame::JobFrame;
+use crate::pages::job_frame::{JobFrame, job_url};
 use maud::{Markup, html};
 use yard_present::view::metrics::format_number;
 use yard_present::{text, view};
@@ -162,6 +162,10 @@ fn job_duration_ms(frame: &JobFrame, usage: &Usage) -> u64 {
 }
 
 fn duration_card(frame: &JobFrame, priced_attempts: &PricedAttempts, usage: &Usage) -> Markup {
+    if let Some(id) = frame.task_status.as_ref().and_then(|task| task.inherited_from_job_id) {
+        let link = html::link(&job_url(id, "", frame.task), text::job_selector(id, frame.task));
+        return stat_card("Inherited from", link, "did not run again");
+    }
     let submitted_at_ms = frame.job.submitted.unwrap_or_default().cluster_ms;
     let Some(wait_ended_at_ms) = usage.wait_ended_at_ms else {
         let since_submission = text::duration(job_duration_ms(frame, usage));

@@ -51,8 +51,13 @@ impl Explained<'_> {
         self.trial().is_some_and(|trial| trial.state() == TrialState::Stopped)
     }
 
-    /// The state of a trial that its search keeps from running, or else [`headline`].
+    /// The cause of a wait for VMs, the state of a trial that its search keeps from running, or
+    /// else [`headline`].
     fn headline(&self) -> String {
+        let pool_cause = self.frame.job.pool_wait.as_ref().and_then(view::pool_wait::short_cause);
+        if let Some(cause) = pool_cause.filter(|_| self.explanation.state() == TaskState::Queued) {
+            return format!("Queued: {cause}");
+        }
         self.trial()
             .filter(|trial| matches!(trial.state(), TrialState::Paused | TrialState::Stopped))
             .map_or_else(|| headline(self.explanation), view::search::state_name)

@@ -160,10 +160,12 @@ fn messages(
     let mut messages = Vec::new();
     if failures.len() < results.len() {
         let jobs = text::count((results.len() - failures.len()) as u64, "job");
-        let outcomes = results.iter().flat_map(|it| &it.result);
-        let new_ids: Vec<_> = outcomes.flat_map(|it| &it.job_ids).map(u64::to_string).collect();
-        let suffix =
-            if new_ids.is_empty() { String::new() } else { format!(" as {}", new_ids.join(", ")) };
+        let pairs = results.iter().flat_map(|JobResult { job_id, result }| {
+            let new_ids = result.iter().flat_map(|outcome| &outcome.job_ids);
+            new_ids.map(move |new_id| format!("{job_id} as {new_id}"))
+        });
+        let pairs = pairs.collect::<Vec<_>>().join(", ");
+        let suffix = if pairs.is_empty() { pairs } else { format!(": {pairs}") };
         messages.push((Tone::Good, format!("{jobs} {}{suffix}", wording.past_participle)));
     }
     for (job_id, error) in failures.iter().take(MESSAGES_MAX) {

@@ -87,9 +87,10 @@ pub(super) fn table(
             @let is_best = run.place == Some(1);
             tr.best[is_best] id={ "run-" (run.job_id) "-" (run.task.unwrap_or(0)) } {
                 (selection::cell(&run.selector(), &run.label, &[]))
-                @if is_best { td { span.badge.good { "Best" } } }
+                @let tie = if ranking.is_tied(run) { " (tied)" } else { "" };
+                @if is_best { td { span.badge.good { "Best" } (tie) } }
                 @else if has_places {
-                    td.muted { (run.place.map_or(text::NONE.into(), ordinal)) }
+                    td.muted { (run.place.map_or(text::NONE.into(), ordinal)) (tie) }
                 }
                 td { a href=(job_url(run.job_id, summary_tab_path, run.task)) { (run.label) } }
                 td { (html::badge(&run.state)) }
@@ -134,7 +135,7 @@ fn ranking_notes(ranking: &Ranking, shown_runs: &[&Run]) -> Markup {
         @for metric in best_value_metrics {
             p.footnote {
                 "The search has " code { "rank_by: best" } ", so a trial's " (metric)
-                " is its best value, not its last."
+                " is its best value. Any other run has its last."
             }
         }
     }

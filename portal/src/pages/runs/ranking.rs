@@ -110,7 +110,7 @@ impl Ranking {
         // Equal values keep this order, which is that of `yard experiment show`.
         runs.sort_by_key(Run::key);
         let run_count: usize = jobs.iter().map(|job| job.task_count as usize).sum();
-        let has_all_runs = has_all_jobs && runs.len() >= run_count;
+        let has_all_runs = has_all_jobs && run_count <= RUNS_MAX;
         // The newest search comes first, because it has the trials of those that it extends.
         let searches = searches.into_values().rev().map(|search| (*search).clone()).collect();
         Ranking::load(viewer, searches, runs, has_all_runs, query).await
@@ -118,6 +118,12 @@ impl Ranking {
 
     pub(super) fn best(&self) -> Option<&Run> {
         self.runs.iter().find(|run| run.place == Some(1))
+    }
+
+    /// Whether `run` and another one have places, and the same value.
+    pub(super) fn is_tied(&self, run: &Run) -> bool {
+        let value = |run: &Run| run.place.and(run.finite_value(&self.metric));
+        value(run).is_some() && self.runs.iter().filter(|it| value(it) == value(run)).count() > 1
     }
 
     /// Ranks `runs` together with the trials of `searches`, which may be among them.

@@ -67,6 +67,8 @@ impl EditorPage {
             form #editor .stack method="post" action=(self.query.url())
                 data-posted[self.result.is_some()] {
                 input type="hidden" name="author" value=(author_key(user));
+                @let revision = self.clone.as_ref().map_or(0, |clone| clone.original.revision);
+                input type="hidden" name="revision" value=(revision);
                 input type="hidden" name="mode" value=(if is_yaml { "yaml" } else { "form" });
                 (self.render_start_choices())
                 nav.tabs aria-label="Editor" {
@@ -139,7 +141,7 @@ pub(super) fn render_problems_with_lines(text: &str, problems: &[Problem]) -> Ma
     html! {
         @for problem in problems { div {
             (render_line_button(text, problem.line, problem.column))
-            (render_problem(problem))
+            (render_problem(problem, /* input */ ""))
         } }
     }
 }
@@ -170,10 +172,11 @@ fn render_line_button(text: &str, line: usize, column: usize) -> Markup {
     }
 }
 
-fn render_problem(Problem { code, field, message, fix, .. }: &Problem) -> Markup {
+/// Next to the `input` for exactly its field, a problem needs no other name than that input's label.
+fn render_problem(Problem { code, field, message, fix, .. }: &Problem, input: &str) -> Markup {
     html! {
         p.problem {
-            @if !field.is_empty() { code { (field) } ": " }
+            @if !field.is_empty() && field != input { code { (field) } ": " }
             (with_inline_code(message))
             @if !code.is_empty() { " (" (code) ")" }
             span { (with_inline_code(fix)) }
@@ -354,7 +357,7 @@ impl FormTab<'_> {
                     aria-describedby=(description_ids) autofocus[is_invalid];
             }
             div id={ "problems-" (name) } {
-                @for problem in self.problems_at(name) { (render_problem(problem)) }
+                @for problem in self.problems_at(name) { (render_problem(problem, name)) }
             }
         }
     }
