@@ -144,8 +144,11 @@ fn split_by_source(job: &Job, run: TaskRange) -> impl Iterator<Item = TaskRange>
     let edges = later.iter().flat_map(|it| [it.tasks.first, it.tasks.end()]);
     let ends = edges.take_while(move |edge| *edge < run.end()).chain([run.end()]);
     let mut first = run.first;
-    let until = move |end| TaskRange::between(std::mem::replace(&mut first, end), end);
-    ends.filter(move |end| *end > run.first).map(until).filter(|range| range.len > 0)
+    ends.filter(move |end| *end > run.first)
+        .map(move |end| (std::mem::replace(&mut first, end), end))
+        // Adjacent inherited ranges share an edge.
+        .filter(|(first, end)| first < end)
+        .map(|(first, end)| TaskRange::between(first, end))
 }
 
 fn task_run_to_proto(state: &State, user_range: TaskRange, status: &TaskStatus) -> v1::TaskRun {

@@ -172,7 +172,7 @@ fn render_line_button(text: &str, line: usize, column: usize) -> Markup {
     }
 }
 
-/// Next to the `input` for exactly its field, a problem needs no other name than that input's label.
+/// Next to the `input` for exactly its field, a problem is named by that input's label alone.
 fn render_problem(Problem { code, field, message, fix, .. }: &Problem, input: &str) -> Markup {
     html! {
         p.problem {
