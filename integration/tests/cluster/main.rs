@@ -99,6 +99,7 @@ mod secrets;
 mod setup;
 mod shim;
 mod slurm;
+mod snapshot_layouts;
 mod snapshots;
 mod ssh_tunnel;
 mod stack_sampling;

@@ -30,7 +30,7 @@ fn write_job(home: &Home, fields: &str, script: &str) {
     fs::write(home.work_dir().join("job.yaml"), job_file).expect("the disk has free space");
 }
 
-fn submit(home: &Home, fields: &str, script: &str) -> String {
+pub(crate) fn submit(home: &Home, fields: &str, script: &str) -> String {
     write_job(home, fields, script);
     home.yard(&["submit", "job.yaml"]).run_ok().stdout.trim().into()
 }
