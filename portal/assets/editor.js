@@ -144,7 +144,9 @@
   if ("posted" in form.dataset) {
     // A clone of other tasks has another URL, and its draft moves with it.
     const postedKey = draftKeyOf(`submit${location.search}`);
-    if (readDraft(postedKey)) {
+    const posted = readDraft(postedKey);
+    if (posted) {
+      form.elements.revision.value = posted.values?.revision ?? "0";
       localStorage.removeItem(postedKey);
       saveDraft();
     }

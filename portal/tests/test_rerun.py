@@ -75,6 +75,10 @@ def test_the_spec_and_a_draft_say_that_the_job_has_changed(page, ui: Api):
     assert "was changed after its submission" in text_of(ui, f"jobs/{job}/spec")
     page.reload()
     expect(page.locator("#draft")).to_contain_text("The original has changed since")
+    page.locator("#input-time_limit").fill("long")
+    press(page, "Submit job")
+    page.reload()
+    expect(page.locator("#draft")).to_contain_text("The original has changed since")
     press(page, "Discard draft")
     expect(page.locator("#input-time_limit")).to_have_value("9h")
 
@@ -155,6 +159,15 @@ def test_a_finished_task_is_repeated_from_its_own_start(ui: Api):
     for copy in yard(f"retry {job}"), clone:
         lines = [yard(f"logs '{finished(copy)}[{task}]'").splitlines()[0] for task in (0, 1)]
         assert lines == ["from 40", "from 80"]
+
+
+def test_a_task_that_saves_nothing_in_a_retry_keeps_its_earlier_checkpoint():
+    script = TRAIN.replace("\nmkdir", '\n[ "$YARD_TASK_INDEX:$step" = 1:40 ] && exit 3\nmkdir')
+    job = submit("steps", script, retry="none", array="0-1", checkpoint={"mode": "published"})
+    for step in 40, 80, 120:
+        job = yard(f"retry {finished(job)} --failed")
+        lines = [yard(f"logs '{finished(job)}[{task}]'").splitlines()[0] for task in (0, 1)]
+        assert lines == [f"from {step}", "from 40"]
 
 
 def test_a_shared_directory_is_continued_or_left_alone(page, ui: Api):

@@ -19,12 +19,15 @@ use yard_core::command::{Actor, Command, NodeCommand, Role};
 use yard_core::state::{Job, State, TaskPhase};
 
 /// The task whose checkpoint an attempt starts from.
+#[derive(Clone, Copy)]
 struct SourceTask {
     id: TaskId,
     /// Whether the source job is an array, and this task was chosen because it has the same index
     /// as the task that resumes. Such a source task may have failed before its first checkpoint.
     /// That is no error if another task of its array has a checkpoint.
     is_matched_by_index: bool,
+    /// Whether it is the same task in the array that was retried.
+    is_retried: bool,
     /// The `checkpoint.from_step`.
     step: Option<u64>,
 }
@@ -61,11 +64,30 @@ impl Api {
         Ok(plan_from_source(&state, &source, chosen_number(&state, allocation), plan))
     }
 
-    /// Finds the task from whose checkpoint `task` starts, if any. The retry of a failed array
-    /// repeats a finished task from that task's own start: after its last checkpoint, it would
-    /// write no results.
+    /// Finds the task from whose checkpoint `task` starts, if any. If a retried task has saved
+    /// nothing, that is the checkpoint from which it started itself.
     fn find_start(&self, state: &Arc<State>, task: TaskId) -> Result<Option<SourceTask>, String> {
-        let mut job = &state.jobs[task.job];
+        let has_saved = |source: &SourceTask| {
+            let record = state.checkpoints.tasks.get(&source.id);
+            record.is_some_and(|it| !it.checkpoints.is_empty() || it.lost_step.is_some())
+        };
+        let own_start = |source: &SourceTask| {
+            let job = source.is_retried.then(|| &state.jobs[source.id.job])?;
+            self.find_start_in(state, task, job).ok()?
+        };
+        let nearest = self.find_start_in(state, task, &state.jobs[task.job])?;
+        Ok(std::iter::successors(nearest, own_start).find(has_saved).or(nearest))
+    }
+
+    /// Finds the source of `task` by the settings of `job`. The retry of a failed array repeats a
+    /// finished task from that task's own start: after its last checkpoint, it would write no
+    /// results.
+    fn find_start_in<'a>(
+        &self,
+        state: &'a Arc<State>,
+        task: TaskId,
+        mut job: &'a Job,
+    ) -> Result<Option<SourceTask>, String> {
         loop {
             let spec = JobSpec::from_json(&job.spec).map_err(|problems| problems.to_string())?;
             let Some(settings) = &spec.checkpoint else { return Ok(None) };
@@ -73,13 +95,14 @@ impl Api {
             let source = self.find_source_task(state, task, producer)?;
             let original = &state.jobs[source.id.job];
             let status = original.tasks.get(source.id.index);
-            if !(source.is_matched_by_index
-                && job.compiled.retried_job == Some(source.id.job)
+            let is_retried =
+                source.is_matched_by_index && job.compiled.retried_job == Some(source.id.job);
+            if !(is_retried
                 && original.state != JobState::Succeeded
                 && status.is_some_and(|status| status.phase == TaskPhase::Succeeded))
             {
                 let step = settings.from_step.map(|step| step.get().into());
-                return Ok(Some(SourceTask { step, ..source }));
+                return Ok(Some(SourceTask { is_retried, step, ..source }));
             }
             job = original;
         }
@@ -114,6 +137,7 @@ impl Api {
             return Ok(SourceTask {
                 id: TaskId { job: trial.job, index },
                 is_matched_by_index: false,
+                is_retried: false,
                 step: None,
             });
         }
@@ -123,7 +147,8 @@ impl Api {
         // Without a `user_index`, this selects the source job's first task.
         let index = task_position(source_job, user_index, /* legacy_index */ 0)
             .map_err(|_| format!("job {id} has no task {}", user_index.unwrap_or(0)))?;
-        Ok(SourceTask { id: TaskId { job: id, index }, is_matched_by_index, step: None })
+        let id = TaskId { job: id, index };
+        Ok(SourceTask { id, is_matched_by_index, is_retried: false, step: None })
     }
 }
 

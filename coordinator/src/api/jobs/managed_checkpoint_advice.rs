@@ -41,7 +41,7 @@ pub(super) fn explanation_warnings(
         let place = if status.has_snapshots { "checkpoint.path" } else { "$YARD_CHECKPOINT_DIR" };
         warnings.push(format!(
             "{CHECKPOINT_NOTE_PREFIX}nothing was stored from {place}, so a failure \
-             would have restarted the job from the beginning. Check that the program saves there"
+             would have lost all of the job's progress. Check that the program saves there"
         ));
     }
     let stderr_tail = explanation.failure.as_ref().map(|failure| &*failure.stderr_tail);
