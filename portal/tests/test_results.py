@@ -151,6 +151,10 @@ def test_equal_values_are_marked_as_tied(ui):
     job = scripted("tied", "iou", [[1], [2], [2]], [], array="0-2")
     rows = leaderboard(ui, f"jobs/{job}?metric=iou&goal=max").values()
     assert [cells[1] for cells in rows] == ["Best (tied)", "2nd (tied)", "3rd"]
+    settings = {"x": [0, 1, 2], "metric": "iou", "goal": "max"}
+    search = scripted("tied-trials", "iou", [[1], [2], [2]], [], search=settings)
+    assert re.search(rf"Best trial {search}\[\d\] \(tied\)", page_text(ui, f"jobs/{search}"))
+    assert re.search(r"best: .* \(tied\)", yard(f"show {search}"))
 
 
 @pytest.mark.slow

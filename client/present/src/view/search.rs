@@ -125,11 +125,19 @@ pub fn best_line(search: &SearchStatus) -> Option<String> {
     let metric = &search.metric;
     let value = format_number(trial.value?);
     Some(format!(
-        "best: {}[{}] has {metric}={value} with {}",
+        "best: {}[{}] has {metric}={value} with {}{}",
         trial.job_id,
         trial.task,
-        parameter_texts.join(" ")
+        parameter_texts.join(" "),
+        tie_note(search, trial)
     ))
+}
+
+/// ` (tied)` if another trial in the same state has the same value.
+#[must_use]
+pub fn tie_note(search: &SearchStatus, trial: &Trial) -> &'static str {
+    let is_equal = |other: &&Trial| (other.state, other.value) == (trial.state, trial.value);
+    if search.trials.iter().filter(is_equal).count() > 1 { " (tied)" } else { "" }
 }
 
 /// The table of the best trials, followed by running ones, without colors.

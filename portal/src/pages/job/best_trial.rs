@@ -20,6 +20,7 @@ pub(super) fn render(frame: &JobFrame) -> Option<Markup> {
                 h2.grow {
                     (title) " "
                     a href=(url("")) { (text::job_selector(trial.job_id, Some(trial.task))) }
+                    (view::search::tie_note(search, trial))
                 }
                 a href=(url("/logs")) { "Log" }
                 a href=(url("/outputs")) { "Outputs" }
