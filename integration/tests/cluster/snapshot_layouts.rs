@@ -52,8 +52,8 @@ const LAYOUTS: [Layout; 7] = [
     // The temporary file of safetensors has its final length from the start.
     Layout {
         checkpoint: RESUME_FROM,
-        first_attempt: "for i in 1 2; do put out/model.bin 999; pause; done
-            put out/.tmpwbdhnl 999; pause",
+        first_attempt: "for i in 1 2; do put out/model.bin 1M; pause; done; cd out
+            exec 3>.tmpwbdhnl; head -c 99 /dev/zero >&3; truncate -s 1M .tmpwbdhnl; pause",
         second_attempt: PRINT_NAME,
         expected: "[model.bin]",
     },
