@@ -15,7 +15,7 @@ def figure(name: str, value: float, unit: str) -> None:
 
 
 @contextmanager
-def dev_cluster(program: str, nodes: int) -> Iterator[Callable[..., str]]:
+def dev_cluster(program: str, nodes: int, coordinators: int = 1) -> Iterator[Callable[..., str]]:
     """Changes to that directory. Yields a function that runs `yard` and returns its stdout."""
 
     def yard(*arguments: str, check: bool = True) -> str:
@@ -27,7 +27,7 @@ def dev_cluster(program: str, nodes: int) -> Iterator[Callable[..., str]]:
     with tempfile.TemporaryDirectory(prefix="yard-bench-") as directory:
         os.chdir(directory)
         os.environ.update(XDG_CONFIG_HOME=f"{directory}/config", XDG_DATA_HOME=f"{directory}/data")
-        yard("dev", f"--nodes={nodes}", "--detach")
+        yard("dev", f"--nodes={nodes}", f"--coordinators={coordinators}", "--detach")
         try:
             yield yard
         finally:
