@@ -50,10 +50,12 @@ pub(crate) struct CheckpointDirectory {
 }
 
 impl CheckpointDirectory {
-    /// Finds the directory of an assignment. Fails if the assignment is gone.
+    /// Finds the directory of an assignment. Fails if the assignment is gone, and with
+    /// `InvalidData` while the agent is still writing its details.
     pub(crate) fn of(paths: &Paths, id: AssignmentId, agent_executable: &Path) -> io::Result<Self> {
         let bytes = fs::read(paths.shim_dir(id).join(SHIM_INPUT_FILE))?;
-        let shim_input = ShimInput::from_bytes(&bytes).map_err(io::Error::other)?;
+        let shim_input = ShimInput::from_bytes(&bytes)
+            .map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))?;
         CheckpointDirectory::with_input(paths, shim_input, agent_executable)
     }
 

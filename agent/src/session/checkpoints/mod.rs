@@ -17,6 +17,7 @@ use super::SessionState;
 use crate::checkpoints::CheckpointDirectory;
 use crate::checkpoints::watch::Watcher;
 use std::collections::{BTreeMap, BTreeSet};
+use std::io::ErrorKind;
 use std::sync::Arc;
 use std::time::Duration;
 use survivors::Survivors;
@@ -105,7 +106,7 @@ async fn watch(session: Arc<SessionState>, id: AssignmentId) {
     let directory = loop {
         match CheckpointDirectory::of(paths, id, agent_executable) {
             Ok(directory) => break directory,
-            Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
+            Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::InvalidData) => {}
             Err(_) => {
                 if let Err(error) = CheckpointDirectory::protect(paths, id, agent_executable) {
                     tracing::warn!(assignment = %id, %error, "cannot protect a running job");
