@@ -170,6 +170,16 @@ def test_a_task_that_saves_nothing_in_a_retry_keeps_its_earlier_checkpoint():
         assert lines == [f"from {step}", "from 40"]
 
 
+def test_tasks_keep_their_starts_after_a_retry_that_saves_nothing():
+    script = TRAIN.replace("\nmkdir", '\n[ "$YARD_TASK_INDEX:$step" = 1:40 ] && exit 3\nmkdir')
+    script = script.replace("40)); exit 3", "40)); [ $step = 40 ]")
+    job = submit("steps", script, retry="none", array="0-1", checkpoint={"mode": "published"})
+    for option in "--failed", "--failed", "":
+        job = yard(f"retry {finished(job)} {option}")
+    lines = [yard(f"logs '{finished(job)}[{task}]'").splitlines()[0] for task in (0, 1)]
+    assert lines == ["from 40", "from 40"]
+
+
 def test_a_shared_directory_is_continued_or_left_alone(page, ui: Api):
     directory = str(Path.home() / "saves")
     checkpoint = {"dir": directory, "format": "step-*"}

@@ -9,7 +9,7 @@ use crate::api::jobs::files::checkpoint::describe_task;
 use crate::api::jobs::task_position;
 use crate::api::shared::refusal::Refusal;
 use std::sync::Arc;
-use yard_common::id::{AllocationId, LogIndex, NodeId, TaskId};
+use yard_common::id::{AllocationId, JobId, LogIndex, NodeId, TaskId};
 use yard_common::spec::JobSpec;
 use yard_common::spec::producer::Producer;
 use yard_common::state::JobState;
@@ -26,7 +26,7 @@ struct SourceTask {
     /// as the task that resumes. Such a source task may have failed before its first checkpoint.
     /// That is no error if another task of its array has a checkpoint.
     is_matched_by_index: bool,
-    /// Whether it is the same task in the array that was retried.
+    /// Whether it is the same task in an array that was retried, directly or through other retries.
     is_retried: bool,
     /// The `checkpoint.from_step`.
     step: Option<u64>,
@@ -95,8 +95,13 @@ impl Api {
             let source = self.find_source_task(state, task, producer)?;
             let original = &state.jobs[source.id.job];
             let status = original.tasks.get(source.id.index);
+            // The retry of a job without checkpoints keeps that job's source. Clients name the
+            // retried job, so only the order of the ids rules out a cycle.
+            let retried_job =
+                |id: &JobId| state.jobs.get(*id)?.compiled.retried_job.filter(|older| older < id);
+            let mut retried_jobs = std::iter::successors(job.compiled.retried_job, retried_job);
             let is_retried =
-                source.is_matched_by_index && job.compiled.retried_job == Some(source.id.job);
+                source.is_matched_by_index && retried_jobs.any(|id| id == source.id.job);
             if !(is_retried
                 && original.state != JobState::Succeeded
                 && status.is_some_and(|status| status.phase == TaskPhase::Succeeded))
