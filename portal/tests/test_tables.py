@@ -83,8 +83,9 @@ def test_a_selection_survives_updates_and_each_failure_is_named(page, unfinished
 
 @pytest.mark.slow
 def test_jobs_are_sorted_and_experiments_name_their_latest_job(page, unfinished_jobs):
+    # The name keeps the experiment on the first page, although other tests create hundreds.
     for name in "sorted-9", "sorted-10", "sorted-2":
-        unfinished_jobs.append(submit(name, "true", hold=True, experiment="sorting"))
+        unfinished_jobs.append(submit(name, "true", hold=True, experiment="a-sorting"))
     page.goto("experiments")
     row = page.get_by_role("row").filter(has_text="sorting")
     expect(row).to_contain_text(f"sorted-2 #{unfinished_jobs[-1]}")
