@@ -19,8 +19,6 @@ use super::{
 };
 use serde::{Deserialize, Serialize};
 use std::path::{Path, PathBuf};
-use std::sync::mpsc::{self, RecvTimeoutError};
-use std::time::Duration;
 use std::{fs, io};
 use yard_agent_base::cache::{LockedEntry, ResponseWriter, compute_key};
 
@@ -29,7 +27,6 @@ const RECORD_FILE: &str = "record";
 /// How many cache keys are tried before the final one. The final key also covers the hash of the
 /// job's code, so its environment is always accepted.
 const NON_FINAL_KEYS_MAX: usize = 3;
-const FLUSH_PAUSE: Duration = Duration::from_millis(100);
 
 /// Prepares the environment of one job.
 pub(super) struct EnvironmentBuilder<'a> {
@@ -174,8 +171,7 @@ impl EnvironmentBuilder<'_> {
         let packages = self.main_installer.packages;
         state.snapshot.get_or_insert_with(|| CodeSnapshot::take(&packages.code_directory));
         let directory = entry.path().join(ENVIRONMENT_DIRECTORY);
-        let installed = flush_during(entry.path(), || self.install(entry.path()));
-        let (mut record, is_copy) = match installed {
+        let (mut record, is_copy) = match self.install(entry.path()) {
             Ok(record) => (record, false),
             Err(failure) => {
                 state.warnings.extend([self.copy_after(failure, source, entry)?]);
@@ -349,20 +345,6 @@ impl EnvironmentRecord {
             ))
         })
     }
-}
-
-/// Flushes the file system of `path` while `work` runs, so that little is left for the final flush.
-/// That one also reports the write errors, because its descriptor is older.
-fn flush_during<T>(path: &Path, work: impl FnOnce() -> T) -> T {
-    let (_running, finished) = mpsc::channel::<()>();
-    if let Ok(directory) = fs::File::open(path) {
-        std::thread::spawn(move || {
-            while finished.recv_timeout(FLUSH_PAUSE) == Err(RecvTimeoutError::Timeout) {
-                let _ = nix::unistd::syncfs(&directory);
-            }
-        });
-    }
-    work()
 }
 
 /// Returns a warning if the main installation replaced a preinstalled package. That is a problem
