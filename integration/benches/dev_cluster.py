@@ -6,12 +6,19 @@ import os
 import subprocess
 import sys
 import tempfile
+import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
 
 def figure(name: str, value: float, unit: str) -> None:
     print(f"{name} {value:.2f} {unit}", flush=True)
+
+
+def milliseconds(action: Callable[[], object]) -> float:
+    began = time.monotonic()
+    action()
+    return 1e3 * (time.monotonic() - began)
 
 
 @contextmanager

@@ -16,12 +16,11 @@ import statistics
 import subprocess
 import sys
 import time
-from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import portal_scene
-from dev_cluster import dev_cluster, figure
+from dev_cluster import dev_cluster, figure, milliseconds
 from playwright.sync_api import Page, sync_playwright
 from portal_scene import FinishedJobs, Yard
 
@@ -68,12 +67,6 @@ class Client:
 
     def time_ms(self, path: str) -> float:
         return milliseconds(lambda: self.call(path))
-
-
-def milliseconds(action: Callable[[], object]) -> float:
-    began = time.monotonic()
-    action()
-    return 1e3 * (time.monotonic() - began)
 
 
 def fill(port: int, token: str, jobs: int) -> None:

@@ -11,24 +11,17 @@ import re
 import statistics
 import sys
 import time
-from collections.abc import Callable
 
 import survey_functions
 import survey_jobs
 import survey_reads
-from dev_cluster import dev_cluster, figure
+from dev_cluster import dev_cluster, figure, milliseconds
 from survey_row import Row
 
 TURNS_MAX = 15
 # A row gets no further turn after this time.
 ROW_SECONDS = 5
 WORST_COUNT = 20
-
-
-def milliseconds(work: Callable[[], object]) -> float:
-    start = time.perf_counter()
-    work()
-    return 1000 * (time.perf_counter() - start)
 
 
 def measure(row: Row) -> float:

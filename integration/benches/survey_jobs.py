@@ -76,11 +76,12 @@ def _rows(hq: str | None) -> Iterator[Row]:
     yield shell_row("submissions_100", submissions, peer, singles)
     batch = repeated(100, "job=$(sbatch --parsable -o /dev/null --wrap true)") + "; yard wait $job"
     yield shell_row("sbatch_100", batch, peer, singles)
-    in_turn = repeated(50, f"{one} /bin/true; {wait}")
+    # The CLI of HyperQueue has no dependencies between jobs, and waiting for each would be unfair.
+    in_turn = "processes", repeated(50, "/bin/true")
     chain = repeated(50, "job=$(yard submit ${job:+--after $job} -- true)") + "; yard wait $job"
-    yield shell_row("after_chain_50", chain, peer, in_turn)
+    yield shell_row("after_chain_50", chain, *in_turn)
     singleton = "job=$(sbatch --parsable -o /dev/null -J one -d singleton --wrap true)"
-    yield shell_row("singletons_50", repeated(50, singleton) + "; yard wait $job", peer, in_turn)
+    yield shell_row("singletons_50", repeated(50, singleton) + "; yard wait $job", *in_turn)
     yield shell_row("srun", "srun true", peer, tasks(1, "true"))
     for count in [100, 1_000_000]:
         lines = f"seq -f 'step %g loss 0.5' {count}"
