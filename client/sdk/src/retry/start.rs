@@ -89,7 +89,7 @@ pub async fn start_choices(
     if let Some(newest) = newest.filter(|_| spec.search.is_none()) {
         let description = match job.ended {
             Some(_) if task.is_none() && is_partly_done(job) => {
-                format!("continue from {newest}; a finished task that runs starts again")
+                format!("continue from {newest}; tasks that had succeeded are inherited or restart")
             }
             Some(_) => format!("continue from {newest}"),
             None => format!("wait for job {}, and continue from its end (now {newest})", job.id),
